@@ -250,7 +250,11 @@ fn enter(mut config: Config, target: &Target) -> Result<Config> {
         config.object_pipelines.retain(|pipeline| target.pipelines.contains(&pipeline.name));
     }
     // A pipeline may read the journal in the folder of another one.
-    let shared = config.pipelines.iter().flat_map(|pipeline| &pipeline.shares).map(String::as_str);
+    let shared = config
+        .pipelines
+        .iter()
+        .flat_map(|pipeline| pipeline.shares.iter().chain([&pipeline.reader]))
+        .map(String::as_str);
     let names = config.names().into_iter().chain(shared);
     let folders: Vec<_> = names.map(|name| Local::new(&config.state_dir, name)).collect();
     user::become_owner(&config.state_dir, &folders, &target.config)?;

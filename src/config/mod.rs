@@ -125,6 +125,7 @@ pub fn parse(file: &str, text: &str, environment: &dyn Environment) -> Result<Co
         let what = format!("cannot read {file}: two pipelines are called `{name}`; give each a `name` of its own");
         return Err(Error::config(what));
     }
+    pipeline::check_readers(file, &config.pipelines)?;
     Ok(config)
 }
 

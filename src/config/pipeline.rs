@@ -24,7 +24,10 @@ pub struct Pipeline {
     /// Whether the pipeline copies Teleport's audit events (`layout: audit`). Both sides then have the raw layout.
     pub is_audit: bool,
     /// Names of all pipelines in the file with this source, including this one, in the order of the file.
-    pub shares: Vec<String>,
+    pub(crate) shares: Vec<String>,
+    /// The name of the source's reader, after which its slot and its journal are named. By default the pipeline's name.
+    /// Pipelines with the same source must have the same reader, unless their journals are off.
+    pub reader: String,
     /// Number of concurrent requests during the first copy, at least 1.
     pub parallel: usize,
     /// Whether to accept a destination that holds data which this stream did not write.
@@ -118,6 +121,7 @@ pub(super) fn read(section: &Section<'_>) -> Result<Pipeline> {
     }
     let snapshots = [("copy", Snapshot::Copy), ("diff", Snapshot::Diff)];
     Ok(Pipeline {
+        reader: section.text("reader")?.map_or(Ok(name.clone()), |reader| check_name(section, "reader", reader))?,
         name,
         parallel: read_parallel(section, 4)?,
         force: section.boolean("force")?.unwrap_or(false),
@@ -138,8 +142,14 @@ pub(super) fn read(section: &Section<'_>) -> Result<Pipeline> {
 
 /// Splits a pipeline that reads a topic into one pipeline per partition (*slice*). Other pipelines stay as they are.
 pub(super) fn sliced(pipeline: Pipeline) -> Vec<Pipeline> {
-    let one =
-        |src: Arc<dyn Settings>| Some(Pipeline { name: src.slice()?.stream(&pipeline.name), src, ..pipeline.clone() });
+    let one = |src: Arc<dyn Settings>| {
+        Some(Pipeline {
+            name: src.slice()?.stream(&pipeline.name),
+            reader: src.slice()?.stream(&pipeline.reader),
+            src,
+            ..pipeline.clone()
+        })
+    };
     let slices: Vec<_> = pipeline.src.slices().into_iter().filter_map(one).collect();
     if slices.is_empty() { vec![pipeline] } else { slices }
 }
@@ -150,6 +160,10 @@ pub(super) fn read_name(section: &Section<'_>, default: impl FnOnce() -> String)
         Some(_) => section.text("name")?.unwrap_or_default(),
         None => default(),
     };
+    check_name(section, "name", name)
+}
+
+fn check_name(section: &Section<'_>, key: &str, name: String) -> Result<String> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.len() <= MAX_NAME && name.chars().all(is_plain) {
         return Ok(name);
@@ -158,7 +172,7 @@ pub(super) fn read_name(section: &Section<'_>, default: impl FnOnce() -> String)
         "must begin with a letter or digit, and have at most {MAX_NAME} characters: letters, digits, `-`, `_`, `.`; \
          driftless names files and slots after it"
     );
-    Err(section.wrong("name", what))
+    Err(section.wrong(key, what))
 }
 
 /// Reads the key `parallel`. Like Teleport, treats 0 and less as 1.
@@ -173,6 +187,20 @@ fn default_name(src: &dyn Settings, dst: &dyn Settings) -> String {
 }
 
 impl Pipeline {
+    /// Whether the pipeline reads its source through a journal.
+    pub fn is_journaled(&self) -> bool {
+        match self.journal.enabled {
+            Enabled::On => true,
+            Enabled::Off => false,
+            Enabled::Auto => {
+                // After a crash, each lane continues from its own position. Only a journal repeats changes with the
+                // positions that they had before.
+                let lanes = matches!(self.lanes, Lanes::Fixed(2..));
+                self.src.traits().forgets || lanes || self.shares.len() > 1
+            }
+        }
+    }
+
     /// Returns whether the pipeline has the default name. Another configuration with the same `state_dir` may use that
     /// name, too.
     pub fn has_default_name(&self) -> bool {
@@ -286,6 +314,30 @@ pub(super) fn check_journals(file: &str, pipelines: &[Pipeline]) -> Result<()> {
                  `journal` settings differ; set `journal` once at the top of the file, or make both equal",
                 earlier.name, later.name
             )));
+        }
+    }
+    Ok(())
+}
+
+/// Fails unless exactly those pipelines have the same reader that share a source through a journal.
+pub(super) fn check_readers(file: &str, pipelines: &[Pipeline]) -> Result<()> {
+    for (i, later) in pipelines.iter().enumerate() {
+        for earlier in &pipelines[..i] {
+            let (first, second) = (&earlier.name, &later.name);
+            let must_share = later.is_journaled() && later.shares.contains(first);
+            let meet = earlier.reader == later.reader || earlier.reader == *second || later.reader == *first;
+            let what = if must_share && earlier.reader != later.reader {
+                format!(
+                    "read the same source, so they share its slot and its journal; name these with one `reader` in \
+                     both: `reader: {}` if `{first}` has run before, or else `reader: {}`",
+                    earlier.reader, later.reader
+                )
+            } else if !must_share && meet {
+                "use one name for their readers, but share no source and journal; change `reader`".to_owned()
+            } else {
+                continue;
+            };
+            return Err(Error::config(format!("cannot read {file}: pipelines `{first}` and `{second}` {what}")));
         }
     }
     Ok(())

@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use driftless_core::endpoint::Side;
 use driftless_core::error::{Error, Result};
 use driftless_engine::retry::{self, Reaction};
 use driftless_journal::relay::{Ack, Relay};
@@ -14,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
-use crate::ops::shared::{is_journaled, leader, reader};
+use crate::ops::shared::reader;
 
 /// If a capture ran longer than this before it failed, the backoff starts again with the shortest pause.
 const STEADY: Duration = Duration::from_secs(60);
@@ -27,13 +26,13 @@ pub async fn capture(config: &Config, stop: &CancellationToken) -> Result<()> {
     let mut readers: Vec<(String, Arc<Relay>)> = Vec::new();
     for pipeline in &config.pipelines {
         // Otherwise the source would forget changes that `run` never reads from the journal.
-        if !is_journaled(pipeline) {
+        if !pipeline.is_journaled() {
             return Err(Error::config(format!(
                 "cannot capture {}: the pipeline has no journal; set `enabled: true` in `journal`",
                 pipeline.name
             )));
         }
-        let name = leader(config, pipeline);
+        let name = pipeline.reader.as_str();
         if readers.iter().any(|(known, _)| known == name) {
             continue;
         }

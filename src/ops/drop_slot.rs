@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 
-use driftless_core::endpoint::Side;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Finding, Level};
 
@@ -13,7 +12,6 @@ use crate::config::{Config, Pipeline};
 use crate::ops::control::{self, Request};
 use crate::ops::local::Local;
 use crate::ops::outcome::Dropped;
-use crate::ops::shared::leader;
 use crate::ops::unchosen_readers;
 
 /// Removes the slots and publications of the configured pipelines. `named` is true if the user chose them with `-p`.
@@ -22,7 +20,7 @@ use crate::ops::unchosen_readers;
 /// Config, in four cases: a pipeline has no slot, a process of this machine runs the pipeline, another pipeline uses
 /// the same slot, or there are several slots and `named` is false.
 pub async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Dropped>> {
-    let slots: BTreeSet<&str> = config.pipelines.iter().map(|pipeline| leader(config, pipeline)).collect();
+    let slots: BTreeSet<&str> = config.pipelines.iter().map(|pipeline| pipeline.reader.as_str()).collect();
     if slots.len() > 1 && !named {
         let names: Vec<_> = config.pipelines.iter().map(|pipeline| pipeline.name.as_str()).collect();
         return Err(Error::config(format!(
@@ -41,7 +39,7 @@ pub async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Dropped>> {
         }
     }
     for slot in slots {
-        let Some(pipeline) = config.pipelines.iter().find(|pipeline| leader(config, pipeline) == slot) else {
+        let Some(pipeline) = config.pipelines.iter().find(|pipeline| pipeline.reader.as_str() == slot) else {
             continue;
         };
         // Open the source only: a destination that no longer exists is a good reason to drop a slot.

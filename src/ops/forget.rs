@@ -6,6 +6,7 @@ use std::fs::{self, File};
 use std::io;
 
 use driftless_core::error::{Error, Result};
+use driftless_journal::Cursor;
 
 use crate::config::{Config, Pipeline};
 use crate::ops::local::Local;
@@ -20,7 +21,7 @@ struct Idle<'c> {
     pipeline: &'c Pipeline,
     route: Route,
     ownership: Ownership,
-    /// The journal's lock, which keeps `capture` from writing. `None` if the pipeline's folder has no journal.
+    /// The journal's lock, which keeps `capture` from writing. `None` if this pipeline removes no journal.
     journal: Option<File>,
 }
 
@@ -51,7 +52,15 @@ pub async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
         done.extend(slot.map(|what| (pipeline.name.clone(), what)));
     }
     for Idle { pipeline, route, journal, .. } in &all {
-        done.push((pipeline.name.clone(), clear(&route.local, journal.is_some())?));
+        if journal.is_some() {
+            done.push((pipeline.name.clone(), clear(&Local::new(&config.state_dir, &pipeline.reader), true)?));
+        } else if let Ok(log) = shared::Log::of(config, pipeline) {
+            Cursor::remove(&*log.disk, &pipeline.name)?;
+        }
+        let is_cleared = all.iter().any(|idle| idle.journal.is_some() && idle.pipeline.reader == pipeline.name);
+        if !is_cleared {
+            done.push((pipeline.name.clone(), clear(&route.local, false)?));
+        }
     }
     for (name, _ownership, local) in objects {
         done.push((name.clone(), clear(&local, false)?));
@@ -65,7 +74,7 @@ async fn idle<'c>(config: &Config, pipeline: &'c Pipeline) -> Result<Idle<'c>> {
     let refused = |why: &str| Error::config(format!("cannot forget {name}: {why}"));
     route.refuse_other_sides()?;
     let others = unchosen_readers(config, pipeline);
-    if !others.is_empty() && shared::leader(config, pipeline) == name {
+    if !others.is_empty() && pipeline.reader.as_str() == name {
         let others = others.join(", ");
         return Err(refused(&format!(
             "its journal also belongs to {others}; to forget all of them, name each with `-p`"
@@ -75,7 +84,15 @@ async fn idle<'c>(config: &Config, pipeline: &'c Pipeline) -> Result<Idle<'c>> {
         return Err(refused("a process runs this pipeline; stop it first"));
     }
     let ownership = owner::acquire_or_fail(&route.local, &format!("forget {name}"))?;
-    let journal = route.local.lock_journal().map_err(|_| refused("a process writes its journal; stop it first"))?;
+    // Of the pipelines that share a journal, the first removes it.
+    let is_first =
+        config.pipelines.iter().find(|one| one.reader == pipeline.reader).is_some_and(|one| one.name == *name);
+    let journal = if is_first && others.is_empty() {
+        Local::new(&config.state_dir, &pipeline.reader).lock_journal()
+    } else {
+        Ok(None)
+    };
+    let journal = journal.map_err(|_| refused("a process writes its journal; stop it first"))?;
     Ok(Idle { pipeline, route, ownership, journal })
 }
 

@@ -19,7 +19,7 @@ use serde::Serialize;
 use crate::config::Config;
 use crate::ops::control::{self, Request};
 use crate::ops::local::Local;
-use crate::ops::shared::{Log, is_journaled, unread};
+use crate::ops::shared::{Log, unread};
 
 /// LIMIT: about how many bytes of changes are read at a time.
 const FILL: usize = 256 << 10;
@@ -177,10 +177,10 @@ pub struct Change<'a> {
 /// # Errors
 /// Config, if no pipeline has a journal, or if a named pipeline has none.
 pub fn journals(config: &Config, named: bool) -> Result<Vec<Log>> {
-    let any = config.pipelines.iter().any(is_journaled);
+    let any = config.pipelines.iter().any(|pipeline| pipeline.is_journaled());
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
-    for pipeline in config.pipelines.iter().filter(|pipeline| named || !any || is_journaled(pipeline)) {
+    for pipeline in config.pipelines.iter().filter(|pipeline| named || !any || pipeline.is_journaled()) {
         let log = Log::of(config, pipeline)?;
         if seen.insert(log.name.clone()) {
             found.push(log);

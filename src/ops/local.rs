@@ -9,20 +9,18 @@ use std::io::{Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use driftless_core::error::{Error, Fault, Result, is_full};
+use driftless_core::error::{Error, Result};
 use driftless_core::model::Micros;
 use rustix::fs::{Access, OFlags};
 use rustix::io::Errno;
 use rustix::process::geteuid;
+use uuid::Uuid;
 
 /// Name of the file with the error that ended the stream's last process.
 const ENDED: &str = "ended";
 
 /// Name of the file with the time up to which the copy is complete.
 const COMPLETE: &str = "complete";
-
-/// Name of the file that describes the differences that the last `verify` found.
-const DIFFERED: &str = "differed";
 
 /// Name of the file that records the source and the destination. driftless writes it once it has connected to both.
 const SIDES: &str = "met";
@@ -139,17 +137,17 @@ impl Local {
         self.read(ENDED).filter(|why| !why.is_empty())
     }
 
-    /// Saves a sentence about the differences that a comparison found. `None` removes the saved sentence.
-    pub fn save_differences(&self, found: Option<&str>) {
+    /// Saves a sentence about the differences that a comparison of `sides` found. `None` removes the saved sentence.
+    pub fn save_differences(&self, sides: &str, found: Option<&str>) {
         match found {
-            Some(found) => self.write(DIFFERED, found),
-            None => drop(std::fs::remove_file(self.file(DIFFERED))),
+            Some(found) => self.write(&differed(sides), found),
+            None => drop(std::fs::remove_file(self.file(&differed(sides)))),
         }
     }
 
     /// Returns the sentence that [`Local::save_differences`] saved last.
-    pub fn differences(&self) -> Option<String> {
-        self.read(DIFFERED)
+    pub fn differences(&self, sides: &str) -> Option<String> {
+        self.read(&differed(sides))
     }
 
     /// Saves the time up to which the copy is complete.
@@ -232,6 +230,12 @@ pub(super) fn unusable(attempt: &str, path: &Path, error: std::io::Error) -> Err
         passing if passing.fault().is_transient() => passing,
         _ => Error::config(format!("{what}: {kind}; choose another `state_dir`")),
     }
+}
+
+/// Returns the name of the file that describes how these two `sides` differed at the last `verify`. Another
+/// configuration may compare other sides under the same name.
+fn differed(sides: &str) -> String {
+    format!("differed-{:08x}", Uuid::new_v5(&Uuid::NAMESPACE_OID, sides.as_bytes()).as_fields().0)
 }
 
 #[cfg(test)]

@@ -51,7 +51,7 @@ pub fn wall_clock() -> Micros {
 /// Returns the pipelines that read the same journal as `pipeline`, but that the user has not chosen with `-p`.
 fn unchosen_readers<'p>(config: &Config, pipeline: &'p Pipeline) -> Vec<&'p str> {
     let is_unchosen = |name: &&str| !config.pipelines.iter().any(|one| one.name == **name);
-    let readers = if shared::is_journaled(pipeline) { &pipeline.shares[..] } else { &[] };
+    let readers = if pipeline.is_journaled() { &pipeline.shares[..] } else { &[] };
     readers.iter().map(String::as_str).filter(is_unchosen).collect()
 }
 

@@ -145,7 +145,7 @@ fn back_name(name: &str) -> Value {
 /// for all pipelines.
 fn rest(keys: &[(Key, Node)], has_one_lane: bool) -> String {
     let stays = |name: &str| match name {
-        "pipelines" | "name" | "src" | "dst" | "snapshot" | "announced_by" => false,
+        "pipelines" | "name" | "reader" | "src" | "dst" | "snapshot" | "announced_by" => false,
         // The reversed pipeline copies the whole cluster, and `replaced.jsonl` saves what only the old store has.
         "include" | "exclude" | "drop" | "profile" | "rename" | "replace" | "force" | "prune" => false,
         "lanes" => !has_one_lane,

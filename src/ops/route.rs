@@ -347,7 +347,7 @@ impl Config {
     /// # Errors
     /// Config if the settings of `src` are wrong.
     pub fn open_source(&self, pipeline: &Pipeline) -> Result<SourceEndpoint> {
-        pipeline.src.open_source(&pipeline_options(self, pipeline, shared::leader(self, pipeline)))
+        pipeline.src.open_source(&pipeline_options(self, pipeline, pipeline.reader.as_str()))
     }
 
     /// Opens the destination of a pipeline. Connects to nothing.
@@ -376,7 +376,7 @@ fn pipeline_options<'a>(config: &Config, pipeline: &'a Pipeline, name: &'a str) 
         max_retained: pipeline.max_retained,
         manage: pipeline.manage,
         readers: pipeline.shares.len(),
-        journaled: shared::is_journaled(pipeline),
+        journaled: pipeline.is_journaled(),
     }
 }
 

@@ -29,7 +29,7 @@ use crate::ops::objects::run::Announcer;
 use crate::ops::objects::{self, ObjectRoute};
 use crate::ops::promote::mark;
 use crate::ops::route::Route;
-use crate::ops::shared::{is_journaled, leader, reader};
+use crate::ops::shared::reader;
 use crate::ops::status::inspect;
 use crate::ops::view::View;
 use crate::ops::{control, halt_on, opposite, owner, pair, remote_head, wall_clock, work};
@@ -69,10 +69,10 @@ impl Pipelines {
         for pipeline in &config.pipelines {
             let mut follow = None;
             routes.push(Route::open_through(config, pipeline, lost.contains(&&*pipeline.name), &mut |source| {
-                if !is_journaled(pipeline) {
+                if !pipeline.is_journaled() {
                     return Ok(source.0);
                 }
-                let name = leader(config, pipeline);
+                let name = pipeline.reader.as_str();
                 let index = match known.entry(name) {
                     Entry::Occupied(known) => *known.get(),
                     Entry::Vacant(new) => {
@@ -277,7 +277,7 @@ async fn run_pipeline(
         route.local.save_sides(&route.sides());
         if inspect(route).await?.is_none() {
             route.local.forget_complete();
-            route.local.save_differences(None);
+            route.local.save_differences(&route.sides(), None);
         }
         let owner = ownership.owner().clone();
         let demotion = Some(mark::demotion(route, &owner));

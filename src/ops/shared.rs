@@ -1,8 +1,7 @@
 //! Decides which pipelines share one reader of a source, and opens that reader and its journal.
 //!
-//! Of the pipelines that share a source, one is the *leader*. The slot, the publication and the journal are named after
-//! the leader. The leader is the first pipeline that has a journal on the disk, or else the first with local state, or
-//! else the first in the configuration. So adding a pipeline to the configuration does not change the leader.
+//! The slot, the publication and the journal are named after the reader. The configuration names it, so every machine
+//! uses the same ones, whatever its `state_dir` holds.
 //!
 //! By default, a pipeline reads through a journal if it shares its source or has several lanes, or if the source soon
 //! forgets its changes.
@@ -15,7 +14,7 @@ use driftless_core::model::{Checkpoint, Finding, Level, Micros};
 use driftless_journal::relay::{Ack, Relay, RelaySettings, Snapshots};
 use driftless_journal::{Disk, Eviction, Folder, Key, Keys, OnDamage, Options, Retention, check, past};
 
-use crate::config::{Config, Enabled, Lanes, Pipeline};
+use crate::config::{Config, Pipeline};
 use crate::ops::local::Local;
 use crate::ops::route::Followed;
 use crate::ops::wall_clock;
@@ -23,39 +22,21 @@ use crate::ops::wall_clock;
 /// The name of the journal's folder, within the local state of a pipeline.
 const FOLDER: &str = "journal";
 
-/// Whether a pipeline reads its source through a journal.
-pub fn is_journaled(pipeline: &Pipeline) -> bool {
-    match pipeline.journal.enabled {
-        Enabled::On => true,
-        Enabled::Off => false,
-        Enabled::Auto => {
-            // After a crash, each lane continues from its own position. Only a journal repeats changes with the
-            // positions that they had before.
-            let lanes = matches!(pipeline.lanes, Lanes::Fixed(2..));
-            pipeline.src.traits().forgets || lanes || pipeline.shares.len() > 1
-        }
-    }
-}
-
-/// Returns the name of the leader among the pipelines that share a source. The slot and the journal have this name.
-pub fn leader<'c>(config: &Config, pipeline: &'c Pipeline) -> &'c str {
-    if !is_journaled(pipeline) {
-        return &pipeline.name;
-    }
-    let has = |path: &str| pipeline.shares.iter().find(|name| config.state_dir.join(name).join(path).is_dir());
-    has(FOLDER).or_else(|| has("")).or(pipeline.shares.first()).unwrap_or(&pipeline.name)
+/// Returns the folder of a pipeline's journal.
+fn folder(config: &Config, pipeline: &Pipeline) -> PathBuf {
+    config.state_dir.join(&pipeline.reader).join(FOLDER)
 }
 
 /// Returns the folders of a pipeline, of its reader, and of all pipelines that share this reader.
 pub fn folders(config: &Config, pipeline: &Pipeline) -> Vec<Local> {
-    let shares = if is_journaled(pipeline) { &pipeline.shares[..] } else { &[] };
-    let names = shares.iter().map(String::as_str).chain([&pipeline.name, leader(config, pipeline)]);
+    let shares = if pipeline.is_journaled() { &pipeline.shares[..] } else { &[] };
+    let names = shares.iter().map(String::as_str).chain([&pipeline.name, pipeline.reader.as_str()]);
     std::collections::BTreeSet::from_iter(names).into_iter().map(|name| Local::new(&config.state_dir, name)).collect()
 }
 
 /// Returns how many bytes a pipeline may use for changes. Pipelines and readers get equal shares of `memory`.
 pub fn memory_share(config: &Config) -> usize {
-    let leads = |one: &&Pipeline| is_journaled(one) && one.shares.first().is_none_or(|first| *first == one.name);
+    let leads = |one: &&Pipeline| one.is_journaled() && one.shares.first().is_none_or(|first| *first == one.name);
     let shares = config.pipelines.len() + config.pipelines.iter().filter(leads).count();
     usize::try_from(config.memory / shares as u64).unwrap_or(usize::MAX)
 }
@@ -68,7 +49,7 @@ pub fn memory_share(config: &Config) -> usize {
 pub fn reader(config: &Config, pipeline: &Pipeline, name: &str, ack: Ack, source: Followed) -> Result<Arc<Relay>> {
     let (source, store) = source;
     let keys = keys(pipeline)?;
-    let folder = config.state_dir.join(name).join(FOLDER);
+    let folder = folder(config, pipeline);
     let (lineage, own) = (pipeline.src.backend().to_string(), keys.clone());
     // LIMIT: the journal makes room by removing whole segments, so a small journal needs small ones.
     let segment_bytes = (pipeline.journal.max_bytes / 16).clamp(4 << 20, 64 << 20);
@@ -104,7 +85,7 @@ pub fn reader(config: &Config, pipeline: &Pipeline, name: &str, ack: Ack, source
 
 /// A journal on the disk, opened for reading while another process may write it.
 pub struct Log {
-    /// The journal's name. If several pipelines share the source, it is the name of their [`leader`].
+    /// The journal's name. It is that of its reader.
     pub name: String,
     /// The configured pipelines that read through the journal. May be empty.
     pub pipelines: Vec<String>,
@@ -122,9 +103,9 @@ impl Log {
     /// # Errors
     /// Config if the source is read without a journal, if the journal does not exist yet, or if a key is invalid.
     pub fn of(config: &Config, pipeline: &Pipeline) -> Result<Self> {
-        let name = leader(config, pipeline);
-        let folder = config.state_dir.join(name).join(FOLDER);
-        if !is_journaled(pipeline) {
+        let name = pipeline.reader.as_str();
+        let folder = folder(config, pipeline);
+        if !pipeline.is_journaled() {
             return Err(Error::config(format!(
                 "cannot open the journal of {name}: the pipeline reads its source without a journal; to keep a \
                  journal, set `enabled: true` in `journal`"
@@ -152,8 +133,8 @@ pub fn captured(config: &Config, pipeline: &Pipeline) -> Result<Option<Checkpoin
 
 /// Returns the folder of a journal that is turned off, if it can be read and ends after `frontier`.
 pub fn turned_off_ahead(config: &Config, pipeline: &Pipeline, frontier: &Checkpoint) -> Option<PathBuf> {
-    let folder = config.state_dir.join(&pipeline.name).join(FOLDER);
-    if is_journaled(pipeline) || !holds_any(&folder) {
+    let folder = folder(config, pipeline);
+    if pipeline.is_journaled() || !holds_any(&folder) {
         return None;
     }
     let disk: Arc<dyn Disk> = Arc::new(Folder::at(&folder));
@@ -190,7 +171,7 @@ pub fn unread(config: &Config) -> Vec<Log> {
 
 /// Checks the journal of a pipeline, or the settings of the journal that it will have. Returns the problems.
 pub fn findings(config: &Config, pipeline: &Pipeline) -> Vec<Finding> {
-    if !is_journaled(pipeline) {
+    if !pipeline.is_journaled() {
         return Vec::new();
     }
     let keys = match keys(pipeline) {
@@ -202,7 +183,7 @@ pub fn findings(config: &Config, pipeline: &Pipeline) -> Vec<Finding> {
         snapshot_every: pipeline.journal.snapshot_every.map(micros),
         now: wall_clock(),
     };
-    let folder = config.state_dir.join(leader(config, pipeline)).join(FOLDER);
+    let folder = folder(config, pipeline);
     let mut found = check::check(&folder, &keys, expected);
     if pipeline.src.traits().is_billed && expected.snapshot_every.is_some() {
         let what =
@@ -276,7 +257,7 @@ mod tests {
         let database = "src: { type: postgresql, conn_string: 'postgresql://h/d' }";
         let alone = format!("  - {{ name: a, {database}, {} }}\n", to("a"));
         assert_eq!(memory(&alone), 120, "without a journal there is no reader");
-        let two = format!("{alone}  - {{ name: b, {database}, {} }}\n", to("b"));
+        let two = format!("{alone}  - {{ name: b, reader: a, {database}, {} }}\n", to("b"));
         assert_eq!(memory(&two), 40, "both pipelines share one reader");
     }
 }

@@ -78,7 +78,7 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
         view.state = remote_state(record, &route.scope.extent, view.consistent);
         view.reasons = Reasons::from_iter([Reason::RunElsewhere(record.owner.0.clone())]);
     }
-    view.reasons.extend(route.local.differences().map(Reason::Differs));
+    view.reasons.extend(route.local.differences(&route.sides()).map(Reason::Differs));
     view.reasons.extend(route.local.end_reason().filter(|_| view.state == State::Stopped).map(Reason::Ended));
     view.reasons.extend(head.err().map(|error| Reason::SourceFailed(error.to_string())));
     Ok(view)

@@ -85,7 +85,7 @@ pub async fn verify(
     // If the source is lost later, `status` and `promote` can learn of the differences only from this file.
     let at = time(sides.clock.wall());
     let found = format!("a comparison at {at} found that the copy differs from the source (rows: {count})");
-    route.local.save_differences((count > 0).then_some(&found));
+    route.local.save_differences(&route.sides(), (count > 0).then_some(&found));
     Ok((verified, verdict.samples))
 }
 

@@ -136,7 +136,12 @@ fn drop_slot_must_name_every_pipeline_that_uses_the_slot() {
                  dst: {{ type: sqlite, path: {dst:?} }}{more} }}\n"
             )
         };
-        format!("pipelines:\n{}{}{}", pipeline("a", &shared, ""), pipeline("b", &shared, ""), pipeline("c", &own, more))
+        format!(
+            "pipelines:\n{}{}{}",
+            pipeline("a", &shared, ""),
+            pipeline("b", &shared, ", reader: slots-a"),
+            pipeline("c", &own, more)
+        )
     };
     let site = Site::new("slots", &yaml(""));
     let slots =

@@ -282,7 +282,7 @@ fn commands_work_the_same_when_their_output_is_closed() {
     site.configure(&format!("pipelines:\n{}", route("one", "other")));
     assert_eq!(unread(&site, "verify"), Some(4), "the sides differ");
     assert_eq!(unread(&site, "check"), Some(1), "the destination has items of another cluster");
-    site.configure(&format!("pipelines:\n{}{}", route("one", "first"), route("two", "second")));
+    site.configure(&format!("reader: one\npipelines:\n{}{}", route("one", "first"), route("two", "second")));
     assert_eq!(unread(&site, "clone"), Some(0));
     for copy in ["first", "second"] {
         assert!(dir.join(copy).join("sqlite.db").exists(), "{copy} must exist");
@@ -298,7 +298,9 @@ fn status_shows_other_pipelines_when_one_sink_is_unreachable() {
     // Nothing listens on port 1 of the loopback interface.
     let away = "dst: { type: postgresql, conn_string: 'postgresql://u@127.0.0.1:1/d' }";
     let here = format!("dst: {{ type: dir, path: {} }}", dir.join("copy").display());
-    site.configure(&format!("pipelines:\n  - {{ name: away, {src}, {away} }}\n  - {{ name: here, {src}, {here} }}\n"));
+    site.configure(&format!(
+        "pipelines:\n  - {{ name: away, {src}, {away} }}\n  - {{ name: here, reader: away, {src}, {here} }}\n"
+    ));
     let finished = site.run("status", &["--json"]);
     assert_eq!(finished.code, Some(1), "{}", finished.stderr);
     let pipelines = &finished.json()["pipelines"];

@@ -24,7 +24,7 @@ impl Captured {
         let source = SqliteDb::create(site.folder().join("src"), &items(40));
         let path = |name: &str| format!("{{type: sqlite, path: {:?}}}", site.folder().join(name).display().to_string());
         // `snapshots` tests the snapshots of a journal.
-        let mut yaml = format!("journal: {{snapshot_every: never{rest}}}\npipelines:\n");
+        let mut yaml = format!("journal: {{snapshot_every: never{rest}}}\nreader: {}\npipelines:\n", names[0]);
         for name in names {
             yaml.push_str(&format!("  - {{name: {name}, src: {}, dst: {}}}\n", path("src"), path(name)));
         }

@@ -31,6 +31,7 @@ mod preflight;
 mod promote;
 mod promoted;
 mod prove;
+mod readers;
 mod repair;
 mod replay;
 mod restore;

@@ -354,7 +354,7 @@ fn a_journal_stays_while_another_pipeline_uses_it() {
         let sink = SqliteDb::at(folder.path().join(name));
         format!("- {{ name: {name}, src: {}, dst: {} }}\n", source.yaml(), sink.yaml())
     };
-    let site = Site::new("forget-shared", &format!("pipelines:\n{}{}", to("one"), to("two")));
+    let site = Site::new("forget-shared", &format!("reader: one\npipelines:\n{}{}", to("one"), to("two")));
     let running = site.start("run", &["-p", "two"]);
     site.wait("the second copy is complete", PATIENCE, || {
         site.done("status", &["-p", "two"])["pipelines"][0]["consistent"] == true

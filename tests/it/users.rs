@@ -73,7 +73,9 @@ fn root_becomes_the_owner_of_the_state() {
 
     sink.delete("/apps/foo");
     assert_eq!(site.run("verify", &[]).code, Some(4));
-    assert_eq!(site.folder().join("state/copy/differed").metadata().unwrap().uid(), SERVICE);
+    for file in fs::read_dir(site.folder().join("state/copy")).unwrap() {
+        assert_eq!(file.unwrap().metadata().unwrap().uid(), SERVICE);
+    }
     fs::remove_dir_all(site.folder().join("src")).unwrap();
     for options in [&["--dry-run"], &["--source-lost"]] {
         let warnings = site.done("promote", options)["warnings"].to_string();

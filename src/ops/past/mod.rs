@@ -23,7 +23,7 @@ use crate::config::{Config, Pipeline as Configured};
 use crate::ops::journal::Bound;
 use crate::ops::local::Local;
 use crate::ops::route::Route;
-use crate::ops::shared::{Log, leader};
+use crate::ops::shared::Log;
 use crate::ops::{halt_on, owner, wall_clock, work};
 
 /// A replay or restore of one pipeline.
@@ -116,7 +116,7 @@ impl<'c> PastRun<'c> {
         }
         let log = Log::of(config, configured)?;
         // Two configurations without a `name` use the same journal, which holds the changes of only one source.
-        let captured = Local::new(&config.state_dir, leader(config, configured)).sides();
+        let captured = Local::new(&config.state_dir, configured.reader.as_str()).sides();
         let captured = captured.lines().next().unwrap_or_default();
         let source = config.open_source(configured)?;
         if configured.has_default_name() && !captured.is_empty() && captured != source.place {

@@ -175,7 +175,7 @@ pub async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
     receipt.contents = contents;
     let now = wall_clock();
     let complete = if is_lost {
-        receipt.warnings.extend(route.local.differences());
+        receipt.warnings.extend(route.local.differences(&route.sides()));
         complete_until(&route, record.as_ref()).await?
     } else {
         receipt.servers = servers(&route).await?;

@@ -160,8 +160,10 @@ impl Case {
         // Slots on one server are named after their streams.
         let names: Vec<String> = names.iter().map(|name| format!("{word}-{name}")).collect();
         let sinks: Vec<Side> = names.iter().map(|name| Side::sqlite(&folder.join(name), None)).collect();
-        let mut yaml =
-            format!("memory: 32MiB\nlisten: {listen}\njournal: {{ enabled: true, {journal} }}\npipelines:\n");
+        let mut yaml = format!(
+            "memory: 32MiB\nlisten: {listen}\njournal: {{ enabled: true, {journal} }}\nreader: {}\npipelines:\n",
+            names[0]
+        );
         for (name, sink) in names.iter().zip(&sinks) {
             yaml += &format!("  - {{ name: {name}, src: {}, dst: {} }}\n", source.yaml(), sink.yaml());
         }

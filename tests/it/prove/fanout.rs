@@ -176,7 +176,7 @@ fn fanout_one_slot_feeds_three_destinations_even_if_one_is_down() {
         Side::sqlite(&folder.path().join("two"), None),
         Side::pg(away, "fanout", None),
     ];
-    let mut yaml = format!("memory: {MEMORY_MIB}MiB\nmax_retained: 64MiB\npipelines:\n");
+    let mut yaml = format!("memory: {MEMORY_MIB}MiB\nmax_retained: 64MiB\nreader: one\npipelines:\n");
     for (name, sink) in ["one", "two", "away"].iter().zip(&sinks) {
         // In this journal mode, constant readers block no commit.
         let sink = sink.yaml().replace("type: sqlite,", "type: sqlite, journal: WAL,");

@@ -115,7 +115,8 @@ impl Case {
         let mut site = Site::new(name, "");
         let listen = port::address();
         let sinks = ["front", "held"].map(|sink| Side::sqlite(&site.folder().join(sink), None));
-        let mut yaml = format!("memory: 32MiB\nlisten: {listen}\njournal: {{ {journal} }}\npipelines:\n");
+        let mut yaml =
+            format!("memory: 32MiB\nlisten: {listen}\njournal: {{ {journal} }}\nreader: {name}-front\npipelines:\n");
         for (sink, side) in ["front", "held"].iter().zip(&sinks) {
             // A full disk can leave a transaction open in the sink. With a rollback journal, no reader could look
             // at the sink then.

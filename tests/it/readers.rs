@@ -1,0 +1,70 @@
+//! State belongs to what the configuration names, not to what a machine happens to have in its folders.
+
+use driftless_testkit::pg;
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::{PgDb, SqliteDb, assert_same, items, now_us};
+use driftless_testkit::until::PATIENCE;
+
+#[test]
+fn an_added_pipeline_keeps_the_slot_on_a_machine_without_state() {
+    let (source, site) = (PgDb::create(pg::primary(), "reader", &items(5)), Site::new("reader", ""));
+    let (state, sink) = (site.folder().join("state"), |name: &str| SqliteDb::at(site.folder().join(name)));
+    let configure = |top: &str, names: &[&str]| {
+        let src = source.yaml_by(source.server.port);
+        let one = |name: &&str| format!("- {{ name: {name}, src: {src}, dst: {} }}\n", sink(name).yaml());
+        site.configure(&format!("{top}pipelines:\n{}", names.iter().map(one).collect::<String>()));
+    };
+    let run = || {
+        let running = site.start("run", &["--takeover"]);
+        site.wait("all pipelines follow", PATIENCE, || {
+            site.done("status", &[])["pipelines"].as_array().unwrap().iter().all(|one| one["state"] == "following")
+        });
+        assert!(running.stop(PATIENCE).success(), "{}", site.log());
+    };
+    let slots = || source.run("select slot_name from pg_replication_slots where database = current_database()");
+    configure("", &["old"]);
+    run();
+    let slot = slots();
+    std::fs::remove_dir_all(&state).unwrap();
+    source.delete("/apps/foo");
+
+    configure("", &["new", "old"]);
+    let refused = site.run("check", &[]);
+    assert!(refused.code == Some(2) && refused.stderr.contains("`reader: old`"), "{}", refused.stderr);
+    configure("reader: old\n", &["new", "old"]);
+    run();
+    assert_eq!(slots(), slot);
+    assert!(!site.log().contains("gap:"), "{}", site.log());
+    assert_same(&source.dump(now_us()), &sink("old").dump(now_us()));
+
+    let has_cursor = || {
+        std::fs::read_dir(state.join("old/journal"))
+            .unwrap()
+            .any(|file| file.unwrap().file_name().to_string_lossy().contains("new"))
+    };
+    assert!(has_cursor());
+    site.done("forget", &["-p", "new"]);
+    assert!(!has_cursor(), "the journal must not keep changes for a removed pipeline");
+
+    // The reader outlives the pipeline that gave it its name, and goes with its last one.
+    configure("reader: old\n", &["third"]);
+    site.done("forget", &[]);
+    assert!(slots().is_empty() && !state.join("old").exists());
+}
+
+#[test]
+fn differences_belong_to_the_sides_that_were_compared() {
+    let site = Site::new("compared", "");
+    let source = SqliteDb::create(site.folder().join("src"), &items(5));
+    let (replica, other) =
+        (SqliteDb::at(site.folder().join("replica")), SqliteDb::create(site.folder().join("other"), &[]));
+    let to = |sink: &SqliteDb| site.configure(&format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()));
+    let warns = || site.status()["reason"].as_str().unwrap().contains("differs");
+    to(&replica);
+    site.done("clone", &[]);
+    to(&other);
+    assert_eq!(site.run("verify", &[]).code, Some(4));
+    assert!(warns());
+    to(&replica);
+    assert!(!warns());
+}
