@@ -31,6 +31,7 @@ use driftless_core::pool::Pool;
 use driftless_core::sink::Limits;
 use driftless_core::source::{Fut, Source, Tail};
 use driftless_core::timing::Timing;
+use driftless_engine::admit::Permissions;
 use driftless_engine::clock::RealClock;
 use driftless_engine::lane::host::ThreadHost;
 use driftless_engine::pipeline::{Mode, Pipeline, Settings};
@@ -476,12 +477,8 @@ async fn engine(span: Span, total: u64) -> Duration {
             scope: Scope { layout: "memory".into(), extent: String::new(), lanes: 1 },
             memory: 256 * MIB,
             parallel: 1,
-            force: true,
-            prune: false,
             mode: Mode::Mirror,
-            starts_with_diff: false,
-            replace_copy: false,
-            takeover: false,
+            permissions: Permissions { force: true, ..Permissions::default() },
             timing: Timing::default(),
         },
         source: Arc::clone(&past) as Arc<dyn Source>,

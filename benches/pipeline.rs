@@ -12,6 +12,7 @@ use driftless_core::model::{Owner, Scope, StreamId};
 use driftless_core::sink::{Limits, Sink as _};
 use driftless_core::source::Source;
 use driftless_core::timing::Timing;
+use driftless_engine::admit::Permissions;
 use driftless_engine::clock::RealClock;
 use driftless_engine::lane::host::ThreadHost;
 use driftless_engine::pipeline::{Mode, Pipeline, Settings};
@@ -72,12 +73,8 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
             scope: Scope { layout: "memory".into(), extent: String::new(), lanes },
             memory: 64 << 20,
             parallel: 1,
-            force: true,
-            prune: false,
             mode: Mode::Mirror,
-            starts_with_diff: false,
-            replace_copy: false,
-            takeover: false,
+            permissions: Permissions { force: true, ..Permissions::default() },
             timing: Timing::default(),
         },
         source: Arc::clone(&source) as Arc<dyn Source>,

@@ -25,7 +25,7 @@ use crate::ops;
 #[cfg(feature = "sqlite")]
 use crate::ops::drill::{self, Program, Rehearsal};
 use crate::ops::objects::{ObjectRoute, once};
-use crate::ops::promote::{self, Confirmed, Receipt, Source};
+use crate::ops::promote::{self, Receipt, Source};
 use crate::ops::route::Route;
 
 /// Promotes the pipelines of `config`. `all` also has those that the user has not chosen.
@@ -54,7 +54,7 @@ pub(super) async fn promote(mut config: Config, all: &Config, options: &Promote,
 
 /// Asks the operator to confirm that the sources are lost, and that the auth servers are stopped. Skips a question that
 /// does not apply, or that an option answers.
-fn confirm(receipts: &[Receipt], options: &Promote) -> Result<Confirmed> {
+fn confirm(receipts: &[Receipt], options: &Promote) -> Result<Permissions> {
     let open = || receipts.iter().filter(|receipt| !receipt.promoted && receipt.refusals.is_empty());
     let lost: String = open().filter(|receipt| receipt.source == Source::Lost).map(dry_run_text).collect();
     let question = format!(
@@ -70,7 +70,7 @@ fn confirm(receipts: &[Receipt], options: &Promote) -> Result<Confirmed> {
         servers.join("; ")
     );
     let servers_stopped = servers.is_empty() || options.servers_stopped || ask_yes_no("--servers-stopped", &question)?;
-    Ok(Confirmed { source_lost, servers_stopped })
+    Ok(Permissions { source_lost, servers_stopped, ..Permissions::default() })
 }
 
 /// Copies the remaining objects, such as recordings, and prints a receipt for each pipeline. This step comes last,

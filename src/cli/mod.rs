@@ -31,6 +31,7 @@ use clap::Parser as _;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Level, Slice};
 use driftless_core::telemetry::{self, Format};
+use driftless_engine::admit::Permissions;
 pub use exit::Exit;
 use print::Printer;
 use rustix::process::geteuid;
@@ -90,7 +91,8 @@ fn block_on(command: impl Future<Output = Result<Exit>>) -> Result<Exit> {
 
 /// Runs a command. [`load`] may change the user, so it must come before [`block_on`].
 fn run(command: &Command, printer: Printer) -> Result<Exit> {
-    let to_write = |options: &Follow| load_to_write(&options.target, options.overwrite, options.replace_copy);
+    let to_write =
+        |options: &Follow| load_to_write(&options.target, options.overwrite, options.replace_copy, options.takeover);
     match command {
         Command::Init(options) => init::run(options, printer).map(|()| Exit::Done),
         Command::Status(status) => block_on(watch(&load(&status.target)?, status.watch, printer)),
@@ -124,15 +126,15 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
         Command::Run(options) => block_on(work::run(to_write(options)?, options, printer)),
         Command::Clone(options) => block_on(work::clone(to_write(options)?, options, printer)),
         Command::Replay(options) => {
-            let config = require_rows(load_to_write(&options.target, options.overwrite, false)?)?;
+            let config = require_rows(load_to_write(&options.target, options.overwrite, false, false)?)?;
             block_on(past::replay(config, options, printer))
         }
         Command::Restore(options) => {
-            let config = require_rows(load_to_write(&options.target, options.overwrite, false)?)?;
+            let config = require_rows(load_to_write(&options.target, options.overwrite, false, false)?)?;
             block_on(past::restore(config, options, printer))
         }
         Command::Verify(options) => {
-            let config = load_to_write(&options.target, options.overwrite, options.replace_copy)?;
+            let config = load_to_write(&options.target, options.overwrite, options.replace_copy, options.takeover)?;
             block_on(work::compare(config, options, printer))
         }
         Command::Journal(what) => journal::run(what, printer),
@@ -189,9 +191,11 @@ async fn watch(config: &Config, again: bool, printer: Printer) -> Result<Exit> {
     }
 }
 
-/// Reads the configuration like [`load`], and adds the options `--overwrite-live-cluster` and `--replace-copy`.
-fn load_to_write(target: &Target, overwrite: Overwrite, replace_copy: bool) -> Result<Config> {
-    Ok(Config { overwrite_live_cluster: overwrite.overwrite_live_cluster, replace_copy, ..load(target)? })
+/// Reads the configuration like [`load`], and adds what the command line allows.
+fn load_to_write(target: &Target, overwrite: Overwrite, replace_copy: bool, takeover: bool) -> Result<Config> {
+    let Overwrite { overwrite_live_cluster } = overwrite;
+    let permissions = Permissions { overwrite_live_cluster, replace_copy, takeover, ..Permissions::default() };
+    Ok(Config { permissions, ..load(target)? })
 }
 
 /// Fails if none of the chosen pipelines copies a database. Commands that cannot work on objects call this.

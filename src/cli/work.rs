@@ -42,7 +42,7 @@ pub(super) async fn run(config: Config, options: &Follow, printer: Printer) -> R
     if options.target.pipelines.is_empty() {
         crate::ops::journal::warn_of_unread(&config).await;
     }
-    let running = Box::pin(work.run(Arc::new(config), options.takeover, stopped));
+    let running = Box::pin(work.run(Arc::new(config), stopped));
     progress::during(shown, !printer.json, running).await.map(|()| Exit::Done)
 }
 
@@ -52,7 +52,7 @@ pub(super) async fn clone(config: Config, options: &Follow, printer: Printer) ->
     Pipelines::open(&config, &[])?;
     for pipeline in &config.pipelines {
         let status = Shared::new(&pipeline.name);
-        let copying = Box::pin(copy(&config, pipeline, options.takeover, status.clone(), stopped.clone()));
+        let copying = Box::pin(copy(&config, pipeline, status.clone(), stopped.clone()));
         match progress::during(vec![status], !printer.json, copying).await? {
             Some(copied) => printer.copied(&copied)?,
             None => return Err(interrupted(&pipeline.name)),
@@ -86,7 +86,7 @@ pub(super) async fn compare(config: Config, options: &Verify, printer: Printer) 
         printer.verified(&verified)
     };
     for pipeline in &config.pipelines {
-        let done = verify(&config, pipeline, options.repair, options.takeover, options.show);
+        let done = verify(&config, pipeline, options.repair, options.show);
         let (verified, samples) = of_stream(pipeline.name.as_str().into(), Box::pin(done)).await?;
         print(verified, samples.iter().map(shown).collect())?;
     }

@@ -19,6 +19,7 @@ use driftless_core::model::Slice;
 use driftless_core::timing::Timing;
 use driftless_core::yaml::tree::{self, Value};
 use driftless_core::yaml::{Context, Environment, Process, Section, expand};
+use driftless_engine::admit::Permissions;
 pub use objects::ObjectPipeline;
 pub use pipeline::{Enabled, Journal, Lanes, Pipeline, Snapshot};
 
@@ -41,16 +42,18 @@ pub struct Config {
     pub is_listen_chosen: bool,
     /// Notes for the user about the file. They are not errors.
     pub notes: Vec<String>,
-    /// Whether to write even if a cluster runs on the destination. Only the command line can set this, never the file.
-    pub overwrite_live_cluster: bool,
-    /// Whether to replace a copy even if it came from another source, or if the source is empty now. Only the command
-    /// line can set this, never the file.
-    pub replace_copy: bool,
+    /// What the operator allows for all pipelines. A file cannot set this.
+    pub permissions: Permissions,
     /// The periods, and the limits for an answer. The settings of each side hold a copy.
     pub timing: Timing,
 }
 
 impl Config {
+    /// Returns this configuration with the permission to take over.
+    pub(crate) fn taking_over(&self) -> Self {
+        Self { permissions: Permissions { takeover: true, ..self.permissions }, ..self.clone() }
+    }
+
     /// Returns the names of all pipelines.
     pub fn names(&self) -> Vec<&str> {
         let objects = self.object_pipelines.iter().map(|pipeline| pipeline.name.as_str());
@@ -115,8 +118,7 @@ pub fn parse(file: &str, text: &str, environment: &dyn Environment) -> Result<Co
         is_listen_chosen: collector.listen.is_some(),
         listen: collector.listen.unwrap_or(Some(SocketAddr::from(([127, 0, 0, 1], 9464)))),
         notes: context.notes.into_inner(),
-        overwrite_live_cluster: false,
-        replace_copy: false,
+        permissions: Permissions::default(),
         timing,
     };
     let names = config.names();

@@ -181,7 +181,7 @@ impl Findings {
     async fn refusals(&mut self, route: &Route, config: &Config, record: Option<&StreamRecord>) {
         let owner = owner::peek(&route.local).unwrap_or_else(|| Owner("check".into()));
 
-        let pipeline = work::pipeline(route, config, owner, false, Shared::new(&self.name), CancellationToken::new());
+        let pipeline = work::pipeline(route, config, owner, Shared::new(&self.name), CancellationToken::new());
         let found = refusals::refusals(&pipeline, record).await;
         let is_reported = |finding: &Finding| self.list.iter().any(|known| known.what == finding.what);
         let source: Vec<Finding> = found.source.into_iter().filter(|finding| !is_reported(finding)).collect();

@@ -32,7 +32,6 @@ pub(super) async fn once(mut work: Work, route: &Route) -> Result<Option<copy_on
 pub async fn copy(
     config: &Config,
     pipeline: &Pipeline,
-    takeover: bool,
     status: Shared,
     stop: CancellationToken,
 ) -> Result<Option<Copied>> {
@@ -52,7 +51,7 @@ pub async fn copy(
     }
     let owner = ownership.owner().clone();
     let demotion = Some(mark::demotion(&route, &owner));
-    let work = Work { demotion, ..work::pipeline(&route, config, owner, takeover, status, stop) };
+    let work = Work { demotion, ..work::pipeline(&route, config, owner, status, stop) };
     let Some(copied) = once(work, &route).await? else { return Ok(None) };
     if copied.kept > 0 {
         tracing::warn!(

@@ -71,7 +71,7 @@ pub async fn demo(keep: Option<&Path>, say: &mut (dyn FnMut(&str) + Send)) -> Re
     say("the cluster stopped writing; comparing both sides: driftless verify -c clone.yaml");
     let config = config::load(&program.config)?;
     let pipeline = config.pipelines.first().ok_or_else(|| Error::bug("cannot read the demo's configuration"))?;
-    let (verified, _) = verify(&config, pipeline, false, false, 0).await?;
+    let (verified, _) = verify(&config, pipeline, false, 0).await?;
     kill(running)?;
     Ok(DemoResult { writes, missed, verified })
 }

@@ -168,7 +168,7 @@ impl Scratch {
         let [scratch] = &mut config.pipelines[..] else { return Err(Error::bug("a drill needs exactly one pipeline")) };
         let none = std::mem::replace(&mut scratch.dst, Arc::clone(&scratch.src));
         scratch.src = Arc::clone(&pipeline.dst);
-        let copying = copy(&config, &config.pipelines[0], false, Shared::new(&pipeline.name), stop);
+        let copying = copy(&config, &config.pipelines[0], Shared::new(&pipeline.name), stop);
         // Hide the copy's log lines: they name a pipeline `drill` that the operator never configured.
         let copied = copying.with_subscriber(NoSubscriber::default()).await?;
         copied.ok_or_else(stopped)?;

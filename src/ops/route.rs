@@ -168,7 +168,7 @@ impl Route {
             source_as_sink: None,
             whole_source: None,
             whole_sink,
-            overwrites: config.overwrite_live_cluster,
+            overwrites: config.permissions.overwrite_live_cluster,
             codecs,
             audit: None,
             timing: config.timing,

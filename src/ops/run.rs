@@ -134,11 +134,11 @@ impl Pipelines {
     ///
     /// # Errors
     /// The first error that ended a pipeline. It is returned once all pipelines have ended.
-    pub async fn run(mut self, config: Arc<Config>, takeover: bool, stop: CancellationToken) -> Result<()> {
+    pub async fn run(mut self, config: Arc<Config>, stop: CancellationToken) -> Result<()> {
         let (objects, has_rows) = (std::mem::take(&mut self.objects), !self.routes.is_empty());
         let end_objects = CancellationToken::new();
         let rows = async {
-            let ended = self.run_rows(config, takeover, stop.clone()).await;
+            let ended = self.run_rows(config, stop.clone()).await;
             if !has_rows {
                 stop.cancelled().await;
             }
@@ -155,13 +155,13 @@ impl Pipelines {
         of_objects.into_iter().fold(of_rows, Result::and)
     }
 
-    async fn run_rows(self, config: Arc<Config>, takeover: bool, stop: CancellationToken) -> Result<()> {
+    async fn run_rows(self, config: Arc<Config>, stop: CancellationToken) -> Result<()> {
         let mut running = JoinSet::new();
         for (index, (route, (status, _))) in self.routes.into_iter().zip(self.statuses).enumerate() {
             let (config, stop) = (Arc::clone(&config), stop.clone());
             let (stream, local) = (route.stream.as_str().into(), route.local.clone());
             let work = async move {
-                let ended = Box::pin(whenever_assigned(&config, route, takeover, status.clone(), stop)).await;
+                let ended = Box::pin(whenever_assigned(&config, route, status.clone(), stop)).await;
                 report_end(&local, &status, &ended);
                 (index, ended)
             };
@@ -220,15 +220,9 @@ async fn run_objects((route, announcer): (ObjectRoute, Option<Announcer>), stop:
 
 /// Runs a pipeline. If its source is a partition of a Kafka topic, runs it only while the consumer group assigns that
 /// partition to this process.
-async fn whenever_assigned(
-    config: &Config,
-    mut route: Route,
-    takeover: bool,
-    status: Shared,
-    stop: CancellationToken,
-) -> Result<()> {
+async fn whenever_assigned(config: &Config, mut route: Route, status: Shared, stop: CancellationToken) -> Result<()> {
     let Some(topic) = route.source.topic.clone() else {
-        return run_pipeline(config, &mut route, takeover, status, stop).await;
+        return run_pipeline(config, &mut route, status, stop).await;
     };
     // Connect before joining the consumer group. A process that cannot reach both sides must not get partitions.
     route.local.make()?;
@@ -243,19 +237,15 @@ async fn whenever_assigned(
     while ended.is_ok() && member.wait().await {
         let halt = stop.child_token();
         // The consumer group has revoked the previous owner's partition, so take over without waiting.
-        ended = member.run(&halt, Box::pin(run_pipeline(config, &mut route, true, status.clone(), halt.clone()))).await;
+        ended = member
+            .run(&halt, Box::pin(run_pipeline(&config.taking_over(), &mut route, status.clone(), halt.clone())))
+            .await;
     }
     member.leave(ended.is_err()).await;
     ended
 }
 
-async fn run_pipeline(
-    config: &Config,
-    route: &mut Route,
-    takeover: bool,
-    status: Shared,
-    stop: CancellationToken,
-) -> Result<()> {
+async fn run_pipeline(config: &Config, route: &mut Route, status: Shared, stop: CancellationToken) -> Result<()> {
     let stream = route.stream.clone();
     let named = |error: Error| if config.names().len() > 1 { error.about(&stream) } else { error };
     let ownership = match work::own(&route.local, &status, &stop).await {
@@ -281,8 +271,7 @@ async fn run_pipeline(
         }
         let owner = ownership.owner().clone();
         let demotion = Some(mark::demotion(route, &owner));
-        let pipeline =
-            Pipeline { demotion, ..work::pipeline(route, config, owner, takeover, status.clone(), halt.clone()) };
+        let pipeline = Pipeline { demotion, ..work::pipeline(route, config, owner, status.clone(), halt.clone()) };
         let running = Box::pin(pair::with_warnings(route, Box::pin(pipeline.run(&mut repairs))));
         let running = saving_progress(route, &status, running);
         let (result, opposed) = halt_on(opposite::wait_for_opposite(route), &halt, running).await;

@@ -38,11 +38,10 @@ pub async fn verify(
     config: &Config,
     pipeline: &Pipeline,
     repair: bool,
-    takeover: bool,
     show: usize,
 ) -> Result<(Verified, Vec<Sample>)> {
     let begun = Instant::now();
-    let repaired = if repair { Box::pin(repair_copy(config, pipeline, takeover)).await? } else { 0 };
+    let repaired = if repair { Box::pin(repair_copy(config, pipeline)).await? } else { 0 };
     // Open a new route. Some sources know their head only from their open stream, and the repair has closed its stream.
     let route = Route::open(config, pipeline)?;
 
@@ -91,7 +90,7 @@ pub async fn verify(
 
 /// Repairs the copy, and returns the number of repaired rows. If a process runs the pipeline, asks it to do the repair.
 /// Otherwise this process claims the pipeline.
-async fn repair_copy(config: &Config, pipeline: &Pipeline, takeover: bool) -> Result<u64> {
+async fn repair_copy(config: &Config, pipeline: &Pipeline) -> Result<u64> {
     let mut route = Route::open(config, pipeline)?;
     let repaired = control::ask(&route.local, Request::Repair, REPAIR_TIMEOUT);
     if let Some(answer) = waiting("the running process to compare both sides and repair the copy", repaired).await? {
@@ -111,11 +110,11 @@ async fn repair_copy(config: &Config, pipeline: &Pipeline, takeover: bool) -> Re
     let owner = ownership.owner().clone();
     let shared = Shared::new(&pipeline.name);
     let record = status::inspect(&route).await?;
-    let mut work = work::pipeline(&route, config, owner, takeover, shared.clone(), stop.clone());
+    let mut work = work::pipeline(&route, config, owner, shared.clone(), stop.clone());
     if record.is_some_and(|record| plan::newest_clone(&[record.frontier()]) > 0) {
         // `clone` made this copy, so correct it once. Following the source would leave a slot there that no process
         // reads.
-        work.settings.starts_with_diff = true;
+        work.settings.permissions.starts_with_diff = true;
         let copied = copy::once(work, &route).await?;
         return Ok(copied.map_or(0, |copied| copied.written + copied.removed));
     }

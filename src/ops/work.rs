@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Layout, Owner};
+use driftless_core::model::Owner;
+use driftless_engine::admit::Permissions;
 use driftless_engine::clock::RealClock;
-use driftless_engine::diff::verify::Sides;
 use driftless_engine::lane::host::ThreadHost;
 use driftless_engine::pipeline::{Keep, Pipeline, Settings};
 use driftless_engine::reason::Reason;
 use driftless_engine::status::{Phase, Shared};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, Pipeline as Configured, Snapshot};
+use crate::config::{Config, Snapshot};
 use crate::ops::local::Local;
 use crate::ops::owner::{self, Ownership};
 use crate::ops::replaced::Replaced;
@@ -28,11 +28,10 @@ pub(super) fn pipeline(
     route: &Route,
     config: &Config,
     owner: Owner,
-    takeover: bool,
     status: Shared,
     stop: CancellationToken,
 ) -> Pipeline {
-    let configured = &route.pipeline;
+    let (configured, given) = (&route.pipeline, config.permissions);
     Pipeline {
         settings: Settings {
             stream: route.stream.clone(),
@@ -41,11 +40,12 @@ pub(super) fn pipeline(
             memory: memory_share(config),
             parallel: configured.parallel,
             mode: route.mode(),
-            force: configured.force,
-            prune: configured.prune,
-            starts_with_diff: configured.snapshot == Snapshot::Diff,
-            replace_copy: config.replace_copy,
-            takeover,
+            permissions: Permissions {
+                force: given.force || configured.force,
+                prune: given.prune || configured.prune,
+                starts_with_diff: given.starts_with_diff || configured.snapshot == Snapshot::Diff,
+                ..given
+            },
             timing: config.timing,
         },
         source: Arc::clone(&route.source.source),

@@ -68,3 +68,23 @@ fn differences_belong_to_the_sides_that_were_compared() {
     to(&replica);
     assert!(!warns());
 }
+
+#[test]
+fn a_refused_takeover_does_not_fence_the_owner() {
+    let (owner, stranger) = (Site::new("rightful", ""), Site::new("mistaken", ""));
+    let sink = SqliteDb::at(owner.folder().join("dst"));
+    for (site, items) in [(&owner, crate::promote::cluster_items()), (&stranger, items(5))] {
+        site.configure(&format!(
+            "src: {}\ndst: {}\n",
+            SqliteDb::create(site.folder().join("src"), &items).yaml(),
+            sink.yaml()
+        ));
+    }
+    owner.done("clone", &[]);
+    let before = std::fs::read(sink.file()).unwrap();
+    for verb in ["run", "clone"] {
+        let refused = stranger.run(verb, &["--takeover"]);
+        assert!(refused.code == Some(2) && refused.stderr.contains("changed nothing"), "{}", refused.stderr);
+        assert!(std::fs::read(sink.file()).unwrap() == before, "{verb} has written to the destination");
+    }
+}

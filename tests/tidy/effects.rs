@@ -5,6 +5,7 @@ use crate::{programs, report, sources};
 /// Whether a file must be pure. Pure files decide but never act, and get time and data as arguments.
 fn is_pure(path: &str) -> bool {
     const ENGINE: &[&str] = &[
+        "admit.rs",
         "diff/compare.rs",
         "flow/ended_partitions.rs",
         "flow/frontier.rs",

@@ -92,26 +92,21 @@ impl<'a> ClaimedLanes<'a> {
         pipeline: &'a Pipeline,
         record: Option<StreamRecord>,
     ) -> Result<(ClaimedLanes<'a>, Vec<Checkpoint>)> {
-        let is_overlay = pipeline.settings.mode == Mode::Overlay;
-        let foreign = match &record {
-            _ if is_overlay => false,
-            Some(record) => record.foreign,
-            None => {
-                let holds_data = pipeline.unless_stopped(Box::pin(preflight::holds_data(pipeline)));
-                waiting("the destination to say whether it holds data", holds_data).await?
-            }
-        };
+        let foreign = is_foreign(pipeline, record.as_ref()).await?;
         let settings = &pipeline.settings;
         let scope = Scope { lanes: pipeline.lanes(record.as_ref()), ..settings.scope.clone() };
         let (signals, periods) = (Signals::new(pipeline.stop.clone()), pipeline.settings.timing.periods);
         let pool = Pool::for_memory(settings.memory);
-        let mut claimed = Vec::new();
+        let (mut claimed, is_shared) = (Vec::new(), foreign || settings.mode == Mode::Overlay);
         for lane in 0..scope.lanes {
             let seen_epoch = record.as_ref().map(|r| r.lanes.get(usize::from(lane)).map_or(0, |lane| lane.epoch));
             let (stream, owner, scope) = (settings.stream.clone(), settings.owner.clone(), scope.clone());
-            let lanes = record.as_ref().filter(|r| r.owner != settings.owner && !settings.takeover).map(|r| &r.lanes);
+            let lanes = record
+                .as_ref()
+                .filter(|r| r.owner != settings.owner && !settings.permissions.takeover)
+                .map(|r| &r.lanes);
             let seen_commit = lanes.and_then(|lanes| lanes.get(usize::from(lane))).map(|lane| lane.number);
-            let claim = Claim { stream, lane, owner, scope, seen_epoch, seen_commit, foreign: foreign || is_overlay };
+            let claim = Claim { stream, lane, owner, scope, seen_epoch, seen_commit, foreign: is_shared };
             claimed.push(waiting("the destination to record the new owner", pipeline.sink.claim(&claim)).await?);
         }
         if let Some(guard) = &pipeline.guard {
@@ -376,6 +371,19 @@ impl<'a> ClaimedLanes<'a> {
         self.is_open = false;
         self.publish(self.pipeline.clock.now());
         Ok(())
+    }
+}
+
+/// Returns whether the session must compare both sides because the sink holds another writer's data. Without a `record`,
+/// also checks that the stream may begin.
+async fn is_foreign(pipeline: &Pipeline, record: Option<&StreamRecord>) -> Result<bool> {
+    match record {
+        _ if pipeline.settings.mode == Mode::Overlay => Ok(false),
+        Some(record) => Ok(record.foreign),
+        None => {
+            let checked = pipeline.unless_stopped(Box::pin(preflight::before_first_claim(pipeline)));
+            waiting("both sides to say what they hold", checked).await
+        }
     }
 }
 

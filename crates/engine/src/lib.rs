@@ -14,6 +14,7 @@
 //!
 //! Of driftless, this crate uses only `driftless-core`. Start at `supervisor.rs`.
 
+pub mod admit;
 mod claimed_lanes;
 pub mod clock;
 pub mod diff;

@@ -14,6 +14,7 @@ use driftless_core::timing::Timing;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
+use crate::admit::{Fact, Permissions, admit};
 use crate::clock::Clock;
 use crate::diff::tally::Tally;
 use crate::lane::host::Host;
@@ -60,19 +61,8 @@ pub struct Settings {
     pub parallel: usize,
     /// What becomes of the rows that are already in the sink.
     pub mode: Mode,
-    /// Whether to continue although the destination holds data that this stream did not write.
-    pub force: bool,
-    /// With `force`: whether to remove rows that only the destination has.
-    pub prune: bool,
-    /// Whether the destination already holds an older state of the source, copied without this stream. Then the first
-    /// copy fixes only the differences. With `force`, the destination may also hold keys outside the stream.
-    pub starts_with_diff: bool,
-    /// `--replace-copy`: allows driftless to replace the copy, even if the source is now empty or is not the source
-    /// that was copied. The permission ends when the copy first becomes consistent. To replace the copy again later,
-    /// restart the process with the option.
-    pub replace_copy: bool,
-    /// Whether to claim the stream without waiting for its current owner.
-    pub takeover: bool,
+    /// What the operator allows.
+    pub permissions: Permissions,
     /// The periods, and the limits for an answer.
     pub timing: Timing,
 }
@@ -130,9 +120,15 @@ pub struct Pipeline {
 }
 
 impl Pipeline {
-    /// Returns whether the operator allows driftless to replace the copy with what the source holds now.
-    pub(crate) fn may_replace_copy(&self) -> bool {
-        self.settings.replace_copy && !self.status.get().is_settled
+    /// Returns what the operator allows at this moment.
+    pub(crate) fn permissions(&self) -> Permissions {
+        let given = self.settings.permissions;
+        Permissions { replace_copy: given.replace_copy && !self.status.get().is_settled, ..given }
+    }
+
+    /// Fails unless the operator allows the pipeline to `attempt` something in spite of `fact`.
+    pub(crate) fn admit(&self, attempt: &str, fact: Fact) -> Result<()> {
+        admit(&format!("{attempt} of {}", self.settings.stream), [fact], self.permissions())
     }
 
     /// Ends an earlier promotion of the destination; see [`Demote::demote`].
@@ -145,9 +141,9 @@ impl Pipeline {
     /// `record` (invariant 3 in `ARCHITECTURE.md`). A takeover from another owner keeps the recorded number, because
     /// that owner may still be writing.
     pub(crate) fn lanes(&self, record: Option<&StreamRecord>) -> u16 {
-        let Settings { scope, owner, takeover, .. } = &self.settings;
+        let Settings { scope, owner, permissions, .. } = &self.settings;
         let Some(record) = record else { return scope.lanes };
-        let may_move = *takeover && record.owner != *owner;
+        let may_move = permissions.takeover && record.owner != *owner;
         if may_move || !plan::may_change_lane_count(&record.checkpoints()) { record.scope.lanes } else { scope.lanes }
     }
 

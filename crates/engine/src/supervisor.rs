@@ -161,7 +161,11 @@ impl Pipeline {
             let record = waiting("the destination to say who owns the stream", record).await?;
             let settings = &self.settings;
             self.refuse_if_superseded(record.as_ref())?;
-            if standby.may_claim(record.as_ref(), &settings.owner, settings.takeover, self.clock.now()) {
+            if standby.may_claim(record.as_ref(), &settings.owner, settings.permissions.takeover, self.clock.now()) {
+                if settings.permissions.takeover && record.as_ref().is_some_and(|record| record.owner != settings.owner)
+                {
+                    self.refuse_name_clash(record.as_ref()).await?;
+                }
                 if let Some(guard) = &self.guard {
                     guard.before_claim(record.as_ref()).await?;
                 }
@@ -184,7 +188,7 @@ impl Pipeline {
     }
 
     /// Fails if the destination already has a stream of this name from another source. Call it before this process
-    /// becomes a standby. Without this check, two pipelines with the same name would keep taking the stream from each
+    /// becomes a standby, or takes over. Otherwise two pipelines with the same name would keep taking the stream from each
     /// other. If the source does not answer, the check passes.
     async fn refuse_name_clash(&self, record: Option<&StreamRecord>) -> Result<()> {
         let refused = tokio::select! {

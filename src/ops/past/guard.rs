@@ -11,6 +11,7 @@ use driftless_core::model::{
 };
 use driftless_core::pages;
 use driftless_core::sink::Sink;
+use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_engine::plan;
 use driftless_teleport::filter::{Filter, Verdict, classes};
 
@@ -24,8 +25,12 @@ impl PastRun<'_> {
     /// # Errors
     /// Config, with the reason.
     pub(in crate::ops) async fn admit(&self, route: &Route, covers: &Coverage, begins: bool) -> Result<()> {
-        self.refuse_source(route, covers).await?;
-        if begins { self.refuse_foreign(route).await } else { Ok(()) }
+        let mut facts = Vec::from_iter(is_source(route, covers).await?.then_some(Fact::JournalSource));
+        let permissions = Permissions { force: self.force, ..Permissions::default() };
+        if begins && facts.is_empty() && !permissions.overrides(&Fact::ForeignAuthorities) {
+            facts.extend(self.contents(route).await?);
+        }
+        admit(&self.attempt(), facts, permissions)
     }
 
     /// Fails if a cluster runs on the destination. Returns the guard that repeats this check during the run.
@@ -40,43 +45,14 @@ impl PastRun<'_> {
         Ok(Some(Arc::new(guard)))
     }
 
-    /// Fails if the destination is the journal's own source database, judged by its identity. A server that was
-    /// restored from the source's files has the same identity, so `--force` skips this check.
-    ///
-    /// # Errors
-    /// Config, if the destination has the source's identity.
-    async fn refuse_source(&self, route: &Route, covers: &Coverage) -> Result<()> {
-        let Some(place) = route.sink.inspector.identity().await? else { return Ok(()) };
-        let is_there = |partition: &PartitionId| {
-            partition.as_str().strip_prefix(place.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-        };
-        if self.force || !covers.end.iter().any(|(partition, _)| is_there(partition)) {
-            return Ok(());
-        }
-        Err(self.refusal(
-            "the destination is the database that the journal was captured from, or a copy of its files; choose \
-             another destination, or add `--force` if it is a copy",
-        ))
-    }
-
-    /// Fails if the destination is the configured pipeline's copy, or holds another cluster. `--force` skips the check.
-    ///
-    /// # Errors
-    /// Config, in both cases.
-    async fn refuse_foreign(&self, route: &Route) -> Result<()> {
-        if self.force {
-            return Ok(());
-        }
+    /// Returns a fact if the destination is the configured pipeline's copy, or holds another cluster.
+    async fn contents(&self, route: &Route) -> Result<Option<Fact>> {
         let own = route.sink.sink.inspect(&StreamId::new(self.configured.name.as_str())).await?;
         if own.as_ref().is_some_and(follows) {
-            return Err(self.refusal(format!(
-                "the destination is the copy of pipeline {}, and this command would overwrite it with old data; \
-                 choose another destination, or add `--force`",
-                self.configured.name
-            )));
+            return Ok(Some(Fact::OwnReplica(self.configured.name.clone())));
         }
         if !route.is_cluster() {
-            return Ok(());
+            return Ok(None);
         }
         let filter = Filter::new(&self.configured.rules)?;
         let mut scratch = Vec::new();
@@ -84,13 +60,7 @@ impl PastRun<'_> {
             let takes = matches!(filter.verdict_of_image(row.key, &mut scratch), Some(Verdict::Take));
             Ok(classes::is_authority(row.key) && !(own.is_some() && takes))
         };
-        if !pages::any_row(&*route.whole_sink, is_foreign).await? {
-            return Ok(());
-        }
-        Err(self.refusal(
-            "the destination holds certificate authorities that did not come from this source, so it is \
-             another cluster; choose another destination, or add `--force` to write over its items",
-        ))
+        Ok(pages::any_row(&*route.whole_sink, is_foreign).await?.then_some(Fact::ForeignAuthorities))
     }
 
     /// Fails if the destination holds items that the current filters leave out. Call it before you restart an
@@ -144,4 +114,13 @@ impl PastRun<'_> {
 /// Returns whether a stream has begun to copy its source.
 fn follows(record: &StreamRecord) -> bool {
     plan::generation(&[record.frontier()]) > 0
+}
+
+/// Whether the destination has the identity of the journal's own source. So has a server that was restored from its files.
+async fn is_source(route: &Route, covers: &Coverage) -> Result<bool> {
+    let Some(place) = route.sink.inspector.identity().await? else { return Ok(false) };
+    let is_there = |partition: &PartitionId| {
+        partition.as_str().strip_prefix(place.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    };
+    Ok(covers.end.iter().any(|(partition, _)| is_there(partition)))
 }

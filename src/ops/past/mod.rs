@@ -9,7 +9,7 @@ mod guard;
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::{Side, SourceEndpoint};
+use driftless_core::endpoint::SourceEndpoint;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, Micros, PartitionId, Position, StreamId, Table};
 use driftless_core::store::Store;
@@ -267,12 +267,12 @@ impl<'c> PastRun<'c> {
         self.register(needs).await;
         let halt = stop.child_token();
         let owner = ownership.owner().clone();
-        let mut pipeline = work::pipeline(&route, self.config, owner, false, status, halt.clone());
+        let mut pipeline = work::pipeline(&route, self.config, owner, status, halt.clone());
 
         pipeline.guard = guard;
         // `snapshot: diff` and `force` let `run` and `clone` write over existing data, but not `replay` and `restore`.
-        pipeline.settings.starts_with_diff = false;
-        pipeline.settings.force = false;
+        pipeline.settings.permissions.starts_with_diff = false;
+        pipeline.settings.permissions.force = false;
         if self.may_hold_data {
             pipeline.settings.mode = Mode::Overlay;
         }

@@ -98,7 +98,7 @@ impl Goal {
 ///
 /// # Errors
 /// Transient, if a copy makes no progress. Config, if a copy differs from its source.
-pub async fn catch_up(config: &Arc<Config>, receipts: &mut [Receipt]) -> Result<bool> {
+pub async fn catch_up(config: &Config, receipts: &mut [Receipt]) -> Result<bool> {
     let (mut goals, mut has_everything) = (Vec::new(), true);
     for (pipeline, receipt) in config.pipelines.iter().zip(&mut *receipts) {
         goals.push(match receipt.source {
@@ -125,7 +125,7 @@ pub async fn catch_up(config: &Arc<Config>, receipts: &mut [Receipt]) -> Result<
     let work = Pipelines::open(config, &lost.collect::<Vec<_>>())?;
     let statuses: Vec<_> = work.statuses().iter().map(|(status, _)| status.clone()).collect();
     let stop = CancellationToken::new();
-    let mut running = Box::pin(work.run(Arc::clone(config), true, stop.clone()));
+    let mut running = Box::pin(work.run(Arc::new(config.taking_over()), stop.clone()));
     let all = async {
         for (pipeline, ((status, goal), receipt)) in
             config.pipelines.iter().zip(statuses.iter().zip(&goals).zip(receipts))
@@ -175,7 +175,7 @@ async fn wait_and_verify(
         }
     };
     let (verified, _) = tokio::select! {
-        compared = Box::pin(verify::verify(config, pipeline, false, false, 0)) => compared?,
+        compared = Box::pin(verify::verify(config, pipeline, false, 0)) => compared?,
         () = silent => {
             return Err(Error::transient("cannot compare both sides: the source has stopped answering; try again"));
         }

@@ -16,6 +16,7 @@ use std::time::Instant;
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{Layout, Micros, Promotion, StreamRecord, time};
+use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_engine::reason::Reason;
 use driftless_objects::layout::Layout as ObjectLayout;
 use driftless_teleport::cluster::{self, Contents};
@@ -40,15 +41,6 @@ pub mod seal;
 
 /// The warning for a copy that is complete, but may be out of date.
 const STALE: &str = "no pipeline kept this copy up to date: it has the state of its last `clone` or `restore`";
-
-/// What the user has confirmed.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Confirmed {
-    /// The source is lost, and the user accepts the loss of the changes that were not copied.
-    pub source_lost: bool,
-    /// No auth server runs on the source any more.
-    pub servers_stopped: bool,
-}
 
 /// Whether the source answers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -265,7 +257,7 @@ fn check_filters(pipeline: &Pipeline, receipt: &mut Receipt) {
 pub async fn promote(
     mut config: Config,
     previews: Vec<Receipt>,
-    confirmed: Confirmed,
+    confirmed: Permissions,
     done: &mut dyn FnMut(&Receipt) -> Result<()>,
 ) -> Result<()> {
     let begun = Instant::now();
@@ -286,7 +278,7 @@ pub async fn promote(
     if open.is_empty() {
         return Ok(());
     }
-    let config = Arc::new(config);
+
     let all = async {
         failpoint::reach("promote-confirmed");
         stop_others(&config).await?;
@@ -317,26 +309,16 @@ pub fn refuse_two_copies_of_a_cluster(config: &Config) -> Result<()> {
 }
 
 /// Fails if the copy cannot be promoted, or if the user must confirm something first.
-fn refuse(receipt: &Receipt, confirmed: Confirmed) -> Result<()> {
-    let refused = |why: String| Err(Error::config(format!("cannot promote {}: {why}", receipt.pipeline)));
-    if let Some(why) = receipt.refusals.first() {
-        return refused(format!("{why}; `driftless status` shows how far the copy is"));
-    }
-    if receipt.source == Source::Lost && !confirmed.source_lost {
-        return refused(
-            "the source does not answer, so its last changes may be lost; if it will not come back soon, add \
-             `--source-lost`"
-                .to_owned(),
-        );
-    }
-    if !receipt.servers.is_empty() && !confirmed.servers_stopped {
-        return refused(format!(
-            "an auth server may still write to the source: {}; stop it there with `systemctl disable --now teleport`, \
-             then add `--servers-stopped`",
+fn refuse(receipt: &Receipt, confirmed: Permissions) -> Result<()> {
+    let mut facts: Vec<_> = receipt.refusals.iter().cloned().map(Fact::Unfit).collect();
+    facts.extend((receipt.source == Source::Lost).then_some(Fact::SourceSilent));
+    if !receipt.servers.is_empty() {
+        facts.push(Fact::ServersRunning(format!(
+            "an auth server may still write to the source: {}; stop it there with `systemctl disable --now teleport`",
             receipt.servers.join(", ")
-        ));
+        )));
     }
-    Ok(())
+    admit(&format!("promote {}", receipt.pipeline), facts, confirmed)
 }
 
 /// Returns the auth servers of the source whose last heartbeat is still valid.

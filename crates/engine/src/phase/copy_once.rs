@@ -8,12 +8,13 @@
 use std::sync::Arc;
 
 use driftless_core::convert::Converter;
-use driftless_core::error::{Error, Result};
+use driftless_core::error::Result;
 use driftless_core::model::{Batch, Checkpoint, Micros, Position, StreamMark, WalkId};
 use driftless_core::pages::Pages;
 use driftless_core::store::Store;
 use driftless_core::telemetry::waits::waiting;
 
+use crate::admit::Fact;
 use crate::claimed_lanes::{ClaimedLanes, Event, PREPARE, SETTLE, TABLES};
 use crate::diff::key_digest::KeyDigest;
 use crate::diff::tally::Tally;
@@ -91,7 +92,7 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
             copied = Copied::default();
         }
         let mut on_page = |page: &Batch| count(converter, now, page, &mut copied);
-        let keep_extra = claimed.foreign && !pipeline.settings.prune;
+        let keep_extra = claimed.foreign && !pipeline.settings.permissions.prune;
         let (tally, keys) = compare(claimed, &store, compares_all, keep_extra, &mut on_page).await?;
         copied.written = loaded + tally.missing + tally.different;
         copied.removed = tally.extra - tally.kept;
@@ -187,8 +188,7 @@ pub(crate) async fn refuse_added_items(
     may_keep: bool,
 ) -> Result<()> {
     let pipeline = claimed.pipeline;
-    let (settings, extent) = (&pipeline.settings, &pipeline.settings.scope.extent);
-    let may_remove = settings.starts_with_diff || settings.prune || pipeline.may_replace_copy();
+    let (extent, may_remove) = (&pipeline.settings.scope.extent, pipeline.permissions().removes_added_items());
     if claimed.foreign || may_remove || plan::is_replaced(lanes) || !plan::has_key_digest(lanes, extent) {
         return Ok(());
     }
@@ -199,17 +199,9 @@ pub(crate) async fn refuse_added_items(
     }
     let store = Arc::clone(&pipeline.source_store);
     let (tally, _) = compare(claimed, &store, false, true, &mut |_| Ok(())).await?;
-    if tally.extra > 0 && settings.force && may_keep {
+    if tally.extra > 0 {
+        pipeline.admit(preflight::UPDATE, Fact::AddedItems { count: tally.extra, may_keep })?;
         claimed.foreign = true;
-    } else if tally.extra > 0 {
-        return Err(Error::config(format!(
-            "cannot update the copy of {}: another program has changed the copy since the last `clone`, and the copy \
-             has {} items that the source does not have; driftless changed nothing; remove these items with \
-             `--replace-copy`, or keep them with `force: true`{}",
-            settings.stream,
-            tally.extra,
-            if may_keep { "" } else { " and another `name`" }
-        )));
     }
     Ok(())
 }

@@ -72,7 +72,7 @@ impl<'a> Comparer<'a> {
             pool: claimed.pool.clone(),
             source: Arc::clone(&claimed.pipeline.source_store),
             live: true,
-            keep_extra: claimed.foreign && !claimed.pipeline.settings.prune,
+            keep_extra: claimed.foreign && !claimed.pipeline.settings.permissions.prune,
             tally: Tally::default(),
             common: KeyDigest::default(),
         }

@@ -9,11 +9,15 @@ use driftless_core::model::{Batch, PartitionId, Position, StreamRecord};
 use driftless_core::pages::Pages;
 use driftless_core::store::{Range, Store};
 
+use crate::admit::Fact;
 use crate::pipeline::{Mode, Pipeline};
 use crate::plan::{self, Plan};
 use crate::preflight::seed::SampleComparison;
 use crate::report;
 
+/// What a refusal says was attempted.
+const OPEN: &str = "open the destination";
+pub(crate) const UPDATE: &str = "update the copy";
 /// LIMIT: the page size, in bytes, with which [`has_rows`] skips over rows outside the stream's scope.
 const PAGE_BYTES: usize = 256 << 10;
 
@@ -21,32 +25,34 @@ const PAGE_BYTES: usize = 256 << 10;
 /// With `snapshot: diff` and without `force`, an older state of the source counts as the stream's own data.
 pub(crate) async fn holds_data(pipeline: &Pipeline) -> Result<bool> {
     let settings = &pipeline.settings;
-    if settings.starts_with_diff && !settings.force {
+    if settings.permissions.starts_with_diff && !settings.permissions.force {
         compare_seed(pipeline).await?;
         return Ok(false);
     }
     let Some(range) = first_range_with_rows(pipeline.sink_store.as_ref()).await? else { return Ok(false) };
-    if settings.force {
-        report::written_over(settings.stream.as_str());
-        return Ok(true);
-    }
-    if pipeline.sink.inspect(&settings.stream).await?.is_some() {
+    let admitted = pipeline.admit(OPEN, Fact::ForeignData(range.table.name.clone()));
+    if admitted.is_err() && pipeline.sink.inspect(&settings.stream).await?.is_some() {
         return Err(Error::transient("cannot open the destination: another process began to fill it in the meantime"));
     }
-    let table = &range.table.name;
-    let what = if table.is_empty() { "items".to_owned() } else { format!("rows in {table}") };
-    Err(Error::config(format!(
-        "cannot open the destination of {}: it already holds {what} that this stream did not write; first make sure \
-         that `src` and `dst` are not swapped. If an earlier configuration made this copy, use that configuration's \
-         `name`. If you do not need the data, empty the destination, or set `force: true` (with `restore`: `--force`) \
-         to write over it. If the destination holds an older state of the source, set `snapshot: diff`",
-        settings.stream
-    )))
+    admitted?;
+    report::written_over(settings.stream.as_str());
+    Ok(true)
+}
+
+/// Checks both sides before the first claim of a stream, so that a refused pipeline leaves no record. Returns the result
+/// of [`holds_data`].
+pub(crate) async fn before_first_claim(pipeline: &Pipeline) -> Result<bool> {
+    let foreign = holds_data(pipeline).await?;
+    pipeline.source_store.begin().await?;
+    if !foreign && is_seeded(pipeline).await? {
+        refuse_empty_or_other_source(pipeline).await?;
+    }
+    Ok(foreign)
 }
 
 /// Returns whether the first copy starts from data that the destination already holds.
 pub(crate) async fn is_seeded(pipeline: &Pipeline) -> Result<bool> {
-    Ok(pipeline.settings.starts_with_diff && holds_any(pipeline.sink_store.as_ref()).await?)
+    Ok(pipeline.settings.permissions.starts_with_diff && holds_any(pipeline.sink_store.as_ref()).await?)
 }
 
 /// Compares a sample of both sides, if the first copy starts from existing data. Fails if the destination does not hold
@@ -56,8 +62,8 @@ pub(crate) async fn compare_seed(pipeline: &Pipeline) -> Result<Option<SampleCom
         return Ok(None);
     }
     let sample = SampleComparison::of(pipeline).await?;
-    let refused = sample.refuse_other_data(pipeline.settings.stream.as_str());
-    if refused.is_ok() || pipeline.may_replace_copy() {
+    let refused = sample.fact().map_or(Ok(()), |fact| pipeline.admit(OPEN, fact));
+    if refused.is_ok() {
         return Ok(Some(sample));
     }
     // Accept the same cluster even if few rows match: after a failover, items in the old region may have other
@@ -94,7 +100,7 @@ pub(crate) async fn refuse_empty_or_other_source(pipeline: &Pipeline) -> Result<
     {
         return Ok(());
     }
-    Err(refused(pipeline, "holds nothing any more"))
+    pipeline.admit(UPDATE, Fact::EmptySource)
 }
 
 /// Fails if the source is not the one that was copied. `record` is the sink's record of the stream.
@@ -102,7 +108,7 @@ pub(crate) async fn refuse_empty_or_other_source(pipeline: &Pipeline) -> Result<
 /// Returns true if the source needs no further check: both sides hold the same cluster, or the operator allows
 /// replacing the copy, or the source is a past state from a journal. Otherwise returns false.
 pub(crate) async fn refuse_other_source(pipeline: &Pipeline, record: Option<&StreamRecord>) -> Result<bool> {
-    if pipeline.may_replace_copy() {
+    if pipeline.permissions().overrides(&Fact::OtherSource) {
         return Ok(true);
     }
     if let Some(key) = pipeline.converter.identity_key() {
@@ -111,18 +117,9 @@ pub(crate) async fn refuse_other_source(pipeline: &Pipeline, record: Option<&Str
     if let (Some(record), Some(identity)) = (record, identity(pipeline).await?)
         && !plan::may_come_from(&record.checkpoints(), &identity)
     {
-        return Err(refused(pipeline, "is not the one that was copied"));
+        pipeline.admit(UPDATE, Fact::OtherSource)?;
     }
     Ok(pipeline.source_identity.is_none())
-}
-
-fn refused(pipeline: &Pipeline, what: &str) -> Error {
-    Error::config(format!(
-        "cannot update the copy of {}: the source {what}; driftless changed nothing in the copy; check `src`. If \
-         another pipeline made the copy, give this pipeline a `name` of its own. To overwrite the copy, use \
-         `--replace-copy`",
-        pipeline.settings.stream
-    ))
 }
 
 /// Returns whether both sides hold the same cluster, or false if that is unknown. Fails if they hold different
@@ -137,9 +134,9 @@ async fn is_same_cluster(pipeline: &Pipeline, key: &'static [u8]) -> Result<bool
         };
         match (named(&ours, false)?, named(&theirs, true)?) {
             (Some(ours), Some(theirs)) if ours != theirs => {
-                return Err(refused(pipeline, "is another cluster than the one that was copied"));
+                pipeline.admit(UPDATE, Fact::OtherCluster)?;
             }
-            (None, Some(_)) => return Err(refused(pipeline, "no longer holds the cluster that was copied")),
+            (None, Some(_)) => pipeline.admit(UPDATE, Fact::ClusterGone)?,
             (Some(_), Some(_)) => return Ok(true),
             (_, None) => {}
         }

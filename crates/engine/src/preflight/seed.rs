@@ -5,9 +5,10 @@
 
 use std::collections::HashMap;
 
-use driftless_core::error::{Error, Result};
+use driftless_core::error::Result;
 use driftless_core::pages::Pages;
 
+use crate::admit::Fact;
 use crate::diff::compare;
 use crate::diff::lookup::Lookup;
 use crate::pipeline::Pipeline;
@@ -57,18 +58,9 @@ impl SampleComparison {
         Ok(found)
     }
 
-    /// Refuses a destination that has almost nothing in common with the source.
-    ///
-    /// # Errors
-    /// Config if fewer than one row in a hundred is the same.
-    pub(crate) fn refuse_other_data(self, stream: &str) -> Result<()> {
-        if self.same * 100 >= self.rows {
-            return Ok(());
-        }
-        Err(Error::config(format!(
-            "cannot open the destination of {stream}: `snapshot: diff` needs an older state of the source there, but \
-             the destination holds other data: {self}; correct `dst`, or replace that data with `--replace-copy`"
-        )))
+    /// Returns a fact if fewer than one row in a hundred is the same.
+    pub(crate) fn fact(self) -> Option<Fact> {
+        (self.same * 100 < self.rows).then(|| Fact::UnrelatedData(self.to_string()))
     }
 }
 
@@ -91,8 +83,7 @@ mod tests {
 
     #[test]
     fn copy_with_under_one_percent_equal_rows_is_refused() {
-        let refused =
-            |rows, same| SampleComparison { rows, same, ..SampleComparison::default() }.refuse_other_data("s").is_err();
+        let refused = |rows, same| SampleComparison { rows, same, ..SampleComparison::default() }.fact().is_some();
         assert!(refused(1000, 9) && refused(1, 0));
         assert!(!refused(1000, 10) && !refused(1, 1) && !refused(0, 0));
     }

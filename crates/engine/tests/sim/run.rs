@@ -11,6 +11,7 @@ use driftless_core::error::{Fault, Result as Outcome};
 use driftless_core::model::{Checkpoint, Owner, Scope, StreamId};
 use driftless_core::sink::Limits;
 use driftless_core::timing::Timing;
+use driftless_engine::admit::Permissions;
 use driftless_engine::diff::tally::Tally;
 use driftless_engine::pipeline::{Mode, Pipeline, RepairRequest, Settings};
 use driftless_engine::plan;
@@ -380,12 +381,8 @@ impl Run {
                 scope,
                 memory: 128 << 10,
                 parallel: self.shape.parallel,
-                force: false,
-                prune: false,
                 mode: Mode::Mirror,
-                starts_with_diff: false,
-                replace_copy: false,
-                takeover,
+                permissions: Permissions { takeover, ..Permissions::default() },
                 timing: Timing::default(),
             },
             source: Arc::new(self.world.clone()),

@@ -1,0 +1,197 @@
+//! Decides whether a command may write: the one table of what driftless refuses, and of what overrides each refusal. Pure.
+//!
+//! Callers observe [`Fact`]s and pass them to [`admit`]. They may skip a costly observation if
+//! [`Permissions::overrides`] says that its fact would not matter.
+
+use driftless_core::error::{Error, Result};
+
+/// What the operator allows. By default, nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Permissions {
+    /// Write over data in the destination that this pipeline did not write.
+    pub force: bool,
+    /// With `force`: remove rows that only the destination has.
+    pub prune: bool,
+    /// `snapshot: diff`: treat the data in the destination as an older state of the source, and fix only the differences.
+    pub starts_with_diff: bool,
+    /// Replace the copy, even if the source is now empty or is not the source that was copied. This ends when the copy
+    /// first becomes consistent.
+    pub replace_copy: bool,
+    /// Claim the pipeline without waiting for its current owner.
+    pub takeover: bool,
+    /// Run without a [`driftless_core::guard::Guard`]: write even if a cluster runs on the destination.
+    pub overwrite_live_cluster: bool,
+    /// Promote although the source does not answer, and lose the changes that were not copied.
+    pub source_lost: bool,
+    /// Promote although servers have recently written to the source: the operator has stopped them.
+    pub servers_stopped: bool,
+}
+
+/// An observation that speaks against a write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Fact {
+    /// The destination has rows in this table, and no record of the pipeline. The name is empty in a key-value layout.
+    ForeignData(String),
+    /// The destination should hold an older state of the source, but this sample says otherwise.
+    UnrelatedData(String),
+    /// The source is empty, and the copy is not.
+    EmptySource,
+    /// The source's store is not the one that was copied.
+    OtherSource,
+    /// The source holds another cluster than the copy.
+    OtherCluster,
+    /// The source holds no cluster, and the copy does.
+    ClusterGone,
+    /// Another program has added items to the copy since the last `clone`.
+    AddedItems {
+        /// Their number.
+        count: u64,
+        /// Whether the command can leave them in place.
+        may_keep: bool,
+    },
+    /// A past state would be written to the database from which it was captured.
+    JournalSource,
+    /// A past state would be written to the copy of the pipeline with this name.
+    OwnReplica(String),
+    /// A past state would be written over another cluster.
+    ForeignAuthorities,
+    /// The copy cannot become the live store, for this reason.
+    Unfit(String),
+    /// The source of a promotion does not answer.
+    SourceSilent,
+    /// Servers may still write to the source of a promotion. The text says which, and how to stop them.
+    ServersRunning(String),
+}
+
+impl Permissions {
+    /// Returns whether a command may go on in spite of `fact`.
+    pub fn overrides(self, fact: &Fact) -> bool {
+        match fact {
+            Fact::ForeignData(_) | Fact::JournalSource | Fact::OwnReplica(_) | Fact::ForeignAuthorities => self.force,
+            Fact::UnrelatedData(_) | Fact::EmptySource | Fact::OtherSource | Fact::OtherCluster | Fact::ClusterGone => {
+                self.replace_copy
+            }
+            Fact::AddedItems { may_keep, .. } => self.removes_added_items() || (self.force && *may_keep),
+            Fact::Unfit(_) => false,
+            Fact::SourceSilent => self.source_lost,
+            Fact::ServersRunning(_) => self.servers_stopped,
+        }
+    }
+
+    /// Whether items that another program has added to the copy may be removed.
+    pub(crate) fn removes_added_items(self) -> bool {
+        self.starts_with_diff || self.prune || self.replace_copy
+    }
+}
+
+/// Fails unless `permissions` override all `facts`. `attempt` follows "cannot" in the error.
+///
+/// # Errors
+/// Config, with the first fact that stands and its remedy.
+pub fn admit(attempt: &str, facts: impl IntoIterator<Item = Fact>, permissions: Permissions) -> Result<()> {
+    match facts.into_iter().find(|fact| !permissions.overrides(fact)) {
+        Some(fact) => Err(Error::config(refusal(fact)).during(attempt)),
+        None => Ok(()),
+    }
+}
+
+fn refusal(fact: Fact) -> String {
+    let source = |what: &str| {
+        format!(
+            "the source {what}; driftless changed nothing in the copy; check `src`. If another pipeline made the copy, \
+             give this pipeline a `name` of its own. To overwrite the copy, use `--replace-copy`"
+        )
+    };
+    match fact {
+        Fact::ForeignData(table) => format!(
+            "it already holds {} that this stream did not write; first make sure that `src` and `dst` are not \
+             swapped. If an earlier configuration made this copy, use that configuration's `name`. If you do not \
+             need the data, empty the destination, or set `force: true` (with `restore`: `--force`) to write over \
+             it. If the destination holds an older state of the source, set `snapshot: diff`",
+            if table.is_empty() { "items".to_owned() } else { format!("rows in {table}") }
+        ),
+        Fact::UnrelatedData(sample) => format!(
+            "`snapshot: diff` needs an older state of the source there, but the destination holds other data: \
+             {sample}; correct `dst`, or replace that data with `--replace-copy`"
+        ),
+        Fact::EmptySource => source("holds nothing any more"),
+        Fact::OtherSource => source("is not the one that was copied"),
+        Fact::OtherCluster => source("is another cluster than the one that was copied"),
+        Fact::ClusterGone => source("no longer holds the cluster that was copied"),
+        Fact::AddedItems { count, may_keep } => format!(
+            "another program has changed the copy since the last `clone`, and the copy has {count} items that the \
+             source does not have; driftless changed nothing; remove these items with `--replace-copy`, or keep them \
+             with `force: true`{}",
+            if may_keep { "" } else { " and another `name`" }
+        ),
+        Fact::JournalSource => String::from(
+            "the destination is the database that the journal was captured from, or a copy of its files; choose \
+             another destination, or add `--force` if it is a copy",
+        ),
+        Fact::OwnReplica(name) => format!(
+            "the destination is the copy of pipeline {name}, and this command would overwrite it with old data; \
+             choose another destination, or add `--force`"
+        ),
+        Fact::ForeignAuthorities => String::from(
+            "the destination holds certificate authorities that did not come from this source, so it is another \
+             cluster; choose another destination, or add `--force` to write over its items",
+        ),
+        Fact::Unfit(why) => format!("{why}; `driftless status` shows how far the copy is"),
+        Fact::SourceSilent => String::from(
+            "the source does not answer, so its last changes may be lost; if it will not come back soon, add \
+             `--source-lost`",
+        ),
+        Fact::ServersRunning(what) => format!("{what}, then add `--servers-stopped`"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NAMES: [&str; 8] =
+        ["force", "prune", "diff", "replace-copy", "takeover", "live", "source-lost", "servers-stopped"];
+
+    #[test]
+    fn each_fact_is_overridden_by_its_own_permissions_alone() {
+        let text = String::new;
+        let table: [(Fact, &[&str]); 14] = [
+            (Fact::ForeignData(text()), &["force"]),
+            (Fact::UnrelatedData(text()), &["replace-copy"]),
+            (Fact::EmptySource, &["replace-copy"]),
+            (Fact::OtherSource, &["replace-copy"]),
+            (Fact::OtherCluster, &["replace-copy"]),
+            (Fact::ClusterGone, &["replace-copy"]),
+            (Fact::AddedItems { count: 1, may_keep: true }, &["force", "prune", "diff", "replace-copy"]),
+            (Fact::AddedItems { count: 1, may_keep: false }, &["replace-copy", "prune", "diff"]),
+            (Fact::JournalSource, &["force"]),
+            (Fact::OwnReplica(text()), &["force"]),
+            (Fact::ForeignAuthorities, &["force"]),
+            (Fact::Unfit(text()), &[]),
+            (Fact::SourceSilent, &["source-lost"]),
+            (Fact::ServersRunning(text()), &["servers-stopped"]),
+        ];
+        for bits in 0..=u8::MAX {
+            let given: [bool; 8] = std::array::from_fn(|bit| bits >> bit & 1 == 1);
+            let [force, prune, starts_with_diff, replace_copy, takeover, live, source_lost, servers_stopped] = given;
+            let permissions = Permissions {
+                force,
+                prune,
+                starts_with_diff,
+                replace_copy,
+                takeover,
+                overwrite_live_cluster: live,
+                source_lost,
+                servers_stopped,
+            };
+            for (fact, overrides) in &table {
+                let is_allowed = NAMES.iter().zip(given).any(|(name, is_given)| is_given && overrides.contains(name));
+                let refusal = admit("write", [fact.clone()], permissions).err();
+                assert_eq!(refusal.is_none(), is_allowed, "{fact:?} with {permissions:?}");
+                assert!(
+                    refusal.zip(overrides.first()).is_none_or(|(error, remedy)| error.to_string().contains(remedy))
+                );
+            }
+        }
+    }
+}
