@@ -1,10 +1,43 @@
 //! Disaster recovery for a self-hosted Teleport cluster: driftless keeps a replica of the cluster's backends, and makes
 //! it the live one when the first is gone. It also follows any DynamoDB table, etcd keys or PostgreSQL tables.
 //!
-//! This crate joins the others into a program. [`config`] reads the configuration, [`ops`] has the operations, and
-//! [`cli`] is the only code that prints. Start at [`ops::run`].
+//! Build a [`Config`] from values, or read one with [`config::load`]. A [`Replicator`] does the rest; the program
+//! `driftless` is its first user. This is `examples/replicate.rs`:
+//!
+//! ```no_run
+#![doc = include_str!("../examples/replicate.rs")]
+//! ```
+//!
+//! To receive changes yourself, or to add a backend, implement the contracts of the crate `driftless-core`:
+//! `examples/own_sink` and `examples/own_backend` show how.
 
+#[doc(hidden)] // Only for `main.rs`.
 pub mod cli;
 pub mod config;
-pub mod ops;
+mod ops;
 mod registry;
+mod replicator;
+
+pub use driftless_core::error::{Error, Fault, Result};
+pub use driftless_core::model::Level;
+#[cfg(feature = "dynamodb")]
+pub use driftless_dynamodb as dynamodb;
+pub use driftless_engine::admit::Permissions;
+pub use driftless_engine::reason::Reason;
+#[cfg(feature = "etcd")]
+pub use driftless_etcd as etcd;
+#[cfg(feature = "postgresql")]
+pub use driftless_postgres as postgres;
+#[cfg(feature = "sqlite")]
+pub use driftless_sqlite as sqlite;
+pub use tokio_util::sync::CancellationToken;
+
+pub use self::config::{Config, Pipeline};
+pub use self::ops::failover::Failover;
+pub use self::ops::job::{Job, VerifyOptions};
+pub use self::ops::outcome::{CheckResult, Copied, Verified};
+pub use self::ops::promote::{Objects, Receipt, Source};
+pub use self::ops::reasons::Reasons;
+pub use self::ops::view::{State, View};
+pub use self::registry::Registry;
+pub use self::replicator::Replicator;

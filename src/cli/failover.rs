@@ -1,16 +1,15 @@
 //! `promote`, `drill`, `gate`, `reverse` and `forget`: prints their results. `promote` first asks for confirmation if
 //! the source does not answer, or if auth servers may still write to it.
 
-use std::fs::{File, Permissions};
+use std::fs::File;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::Path;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Layout;
 use driftless_teleport::cluster::Contents;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::join_all;
 use serde_json::json;
 
 #[cfg(feature = "sqlite")]
@@ -21,41 +20,38 @@ use crate::cli::print::{Printer, number};
 #[cfg(feature = "sqlite")]
 use crate::cli::signals;
 use crate::config::Config;
-use crate::ops;
 #[cfg(feature = "sqlite")]
 use crate::ops::drill::{self, Program, Rehearsal};
-use crate::ops::objects::{ObjectRoute, once};
 use crate::ops::promote::{self, Receipt, Source};
 use crate::ops::route::Route;
+use crate::{Permissions, Replicator, ops};
 
-/// Promotes the pipelines of `config`. `all` also has those that the user has not chosen.
-pub(super) async fn promote(mut config: Config, all: &Config, options: &Promote, printer: Printer) -> Result<Exit> {
-    refuse_conflicts(&config, all).await?;
-    let objects = config.object_pipelines.iter().map(|pipeline| ObjectRoute::open(&config, pipeline));
-    let objects = objects.collect::<Result<Vec<_>>>()?;
-    tracing::info!("asking both sides; a silent source takes {} s", config.timing.limits.answer.as_secs_f64());
-    let (receipts, answers) = tokio::join!(
-        try_join_all(config.pipelines.iter().map(|pipeline| Box::pin(promote::preview(&config, pipeline)))),
-        join_all(objects.iter().map(|route| Box::pin(once::probe(route)))),
-    );
-    let receipts = receipts?;
-    config.object_pipelines.clear();
+/// Promotes all pipelines of `replicator`, or shows what that would do.
+pub(super) async fn promote(replicator: &Replicator, options: &Promote, printer: Printer) -> Result<Exit> {
+    let failover = replicator.prepare_failover().await?;
+    let print = |receipt: &Receipt| {
+        let text = match receipt.objects {
+            Some(_) => objects_text(receipt),
+            None if options.dry_run => dry_run_text(receipt),
+            None => text(receipt),
+        };
+        printer.event("receipt", receipt, &text)
+    };
     if options.dry_run {
-        receipts.iter().try_for_each(|receipt| printer.event("receipt", receipt, &dry_run_text(receipt)))?;
-        promote_objects(&objects, answers, true, printer).await?;
-        let may = receipts.iter().all(|receipt| receipt.refusals.is_empty());
+        failover.previews().iter().try_for_each(print)?;
+        let may = failover.previews().iter().all(|receipt| receipt.refusals.is_empty());
         return Ok(if may { Exit::Done } else { Exit::Failed });
     }
-    let confirmed = confirm(&receipts, options)?;
-    let mut print_receipt = |receipt: &Receipt| printer.event("receipt", receipt, &text(receipt));
-    promote::promote(config, receipts, confirmed, &mut print_receipt).await?;
-    promote_objects(&objects, answers, false, printer).await.map(|()| Exit::Done)
+    let confirmed = confirm(failover.previews(), options)?;
+    failover.promote(confirmed, print).await.map(|()| Exit::Done)
 }
 
 /// Asks the operator to confirm that the sources are lost, and that the auth servers are stopped. Skips a question that
 /// does not apply, or that an option answers.
 fn confirm(receipts: &[Receipt], options: &Promote) -> Result<Permissions> {
-    let open = || receipts.iter().filter(|receipt| !receipt.promoted && receipt.refusals.is_empty());
+    let open = || {
+        receipts.iter().filter(|receipt| !receipt.promoted && receipt.objects.is_none() && receipt.refusals.is_empty())
+    };
     let lost: String = open().filter(|receipt| receipt.source == Source::Lost).map(dry_run_text).collect();
     let question = format!(
         "{lost}\nThe source does not answer. Make the copy your cluster now? Changes that only the source has will \
@@ -73,53 +69,20 @@ fn confirm(receipts: &[Receipt], options: &Promote) -> Result<Permissions> {
     Ok(Permissions { source_lost, servers_stopped, ..Permissions::default() })
 }
 
-/// Copies the remaining objects, such as recordings, and prints a receipt for each pipeline. This step comes last,
-/// because auth servers can start without objects.
-async fn promote_objects(
-    routes: &[ObjectRoute],
-    answers: Vec<Result<()>>,
-    dry_run: bool,
-    printer: Printer,
-) -> Result<()> {
-    let each = routes.iter().zip(answers).map(|(route, answer)| Box::pin(once::promote(route, answer, dry_run)));
-    for receipt in join_all(each).await {
-        let Receipt { pipeline, last_change, objects, .. } = &receipt;
-        let what = match (objects.as_ref().and_then(|objects| objects.count), last_change) {
-            (Some(count), _) if receipt.warnings.is_empty() => {
-                format!("has all {} objects of the source", number(count))
-            }
-            (Some(count), _) => format!("has {} objects of the source", number(count)),
-            (None, Some(until)) => format!("has every object up to {until}; later ones may be missing"),
-            (None, None) => "may be incomplete: no driftless process on this machine has finished copying".to_owned(),
-        };
-        let source = receipt.source_error.iter().map(|error| format!("  source          does not answer: {error}\n"));
-        let warnings = receipt.warnings.iter().map(|warning| format!("  WARNING         {warning}\n"));
-        let text = format!("{pipeline}: the copy {what}\n{}", source.chain(warnings).collect::<String>());
-        printer.event("receipt", &receipt, &text)?;
-    }
-    Ok(())
-}
-
-/// Fails if promoting the chosen pipelines would give one cluster two live stores. Also fails if a chosen pipeline
-/// shares its destination with a pipeline that was not chosen.
-async fn refuse_conflicts(config: &Config, all: &Config) -> Result<()> {
-    promote::refuse_two_copies_of_a_cluster(config)?;
-    let place = |route: &Route| (route.sink.place.clone(), route.sink.promotion_stream());
-    for other in all.pipelines.iter().filter(|other| !config.pipelines.iter().any(|one| one.name == other.name)) {
-        let there = Route::open(all, other)?;
-        for one in &config.pipelines {
-            let refused = |why: &str| Err(Error::config(format!("cannot promote {}: {} {why}", one.name, other.name)));
-            if place(&Route::open(config, one)?) == place(&there) {
-                return refused("copies into the same store; promote both, each with `-p`");
-            }
-            // If the other destination does not answer, assume that it was not promoted.
-            let is_live = one.shares.contains(&other.name) && matches!(promote::mark::read(&there).await, Ok(Some(_)));
-            if is_live && there.is_cluster() {
-                return refused("is another copy of the same cluster, and was promoted already");
-            }
+/// Formats the receipt of a pipeline that copies objects.
+fn objects_text(receipt: &Receipt) -> String {
+    let Receipt { pipeline, last_change, objects, .. } = receipt;
+    let what = match (objects.as_ref().and_then(|objects| objects.count), last_change) {
+        (Some(count), _) if receipt.warnings.is_empty() => {
+            format!("has all {} objects of the source", number(count))
         }
-    }
-    Ok(())
+        (Some(count), _) => format!("has {} objects of the source", number(count)),
+        (None, Some(until)) => format!("has every object up to {until}; later ones may be missing"),
+        (None, None) => "may be incomplete: no driftless process on this machine has finished copying".to_owned(),
+    };
+    let source = receipt.source_error.iter().map(|error| format!("  source          does not answer: {error}\n"));
+    let warnings = receipt.warnings.iter().map(|warning| format!("  WARNING         {warning}\n"));
+    format!("{pipeline}: the copy {what}\n{}", source.chain(warnings).collect::<String>())
 }
 
 /// Asks `question` at the terminal, and returns whether the answer is yes. Returns false if there is no terminal.
@@ -143,7 +106,7 @@ pub(super) async fn drill(config: &Config, options: &Drill, printer: Printer) ->
     let program = Program { teleport: &options.teleport, license: options.license.as_deref() };
     let mut exit = Exit::Done;
     // Skip audit pipelines, unless there is no other: an auth server needs no old audit events to start.
-    for pipeline in config.pipelines.iter().filter(|one| !one.is_audit || config.pipelines.len() == 1) {
+    for pipeline in config.pipelines.iter().filter(|one| !one.is_audit() || config.pipelines.len() == 1) {
         let rehearsal = tokio::select! {
             done = Box::pin(drill::drill(config, pipeline, program, stopped.clone())) => done?,
             _ = hangup.recv() => return Err(Error::transient("cannot finish the drill: the terminal was closed")),
@@ -223,7 +186,11 @@ pub(super) fn protect_like(original: &Path) {
     if output.metadata().is_ok_and(|output| output.is_file()) && original.is_file() {
         // Only root may change a file's owner. If that fails, the group may differ too, so give it no access.
         let has_owner = fchown(&output, Some(original.uid()), Some(original.gid())).is_ok();
-        drop(output.set_permissions(Permissions::from_mode(original.mode() & if has_owner { 0o666 } else { 0o606 })));
+        drop(
+            output.set_permissions(std::fs::Permissions::from_mode(
+                original.mode() & if has_owner { 0o666 } else { 0o606 },
+            )),
+        );
     }
 }
 

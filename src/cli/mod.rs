@@ -1,24 +1,24 @@
 //! The command-line program around the library: arguments, output and exit code.
 //!
-//! `commands` returns values and prints nothing. This module prints the values. Only `print.rs` writes to stdout; logs,
+//! The library returns values and prints nothing. This module prints the values. Only `print.rs` writes to stdout; logs,
 //! progress and errors go to stderr.
 
-pub mod args;
+mod args;
 #[cfg(feature = "sqlite")]
 mod demo;
-pub mod exit;
+mod exit;
 mod failover;
 mod history;
-pub mod http;
+mod http;
 mod init;
 mod journal;
 
 mod manual;
 mod page;
 mod past;
-pub mod print;
-pub mod progress;
-pub mod signals;
+mod print;
+mod progress;
+mod signals;
 mod user;
 mod watch;
 mod work;
@@ -29,17 +29,19 @@ use std::time::Duration;
 use args::{Cli, Command, Follow, LogFormat, Output, Overwrite, Target};
 use clap::Parser as _;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Level, Slice};
+use driftless_core::model::Level;
 use driftless_core::telemetry::{self, Format};
 use driftless_engine::admit::Permissions;
+use driftless_engine::reason::Reason;
 pub use exit::Exit;
 use print::Printer;
 use rustix::process::geteuid;
 use watch::Screen;
 
 use crate::config::{self, Config};
-use crate::ops;
 use crate::ops::local::Local;
+use crate::ops::view::Views;
+use crate::{Replicator, State, View, ops};
 
 /// LIMIT: how long a finished command waits for calls that nothing needs any more, and that cannot be cancelled: the
 /// lookup of a name in a lost region, or a read from its file system.
@@ -95,12 +97,12 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
         |options: &Follow| load_to_write(&options.target, options.overwrite, options.replace_copy, options.takeover);
     match command {
         Command::Init(options) => init::run(options, printer).map(|()| Exit::Done),
-        Command::Status(status) => block_on(watch(&load(&status.target)?, status.watch, printer)),
-        Command::Check(options) => block_on(check(&load(&options.target)?, options.print_iam, printer)),
+        Command::Status(status) => block_on(watch(&Replicator::new(load(&status.target)?)?, status.watch, printer)),
+        Command::Check(options) => {
+            block_on(check(&Replicator::new(load(&options.target)?)?, options.print_iam, printer))
+        }
         Command::Promote(options) => {
-            let all = read(&options.target)?;
-            let chosen = refuse_topics(enter(all.clone(), &options.target)?)?;
-            block_on(failover::promote(chosen, &all, options, printer))
+            block_on(failover::promote(&Replicator::new(load(&options.target)?)?, options, printer))
         }
         #[cfg(feature = "sqlite")]
         Command::Drill(options) => {
@@ -123,8 +125,8 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
             let config = require_rows(load(target)?)?;
             block_on(async { ops::capture::capture(&config, &signals::listen()?).await.map(|()| Exit::Done) })
         }
-        Command::Run(options) => block_on(work::run(to_write(options)?, options, printer)),
-        Command::Clone(options) => block_on(work::clone(to_write(options)?, options, printer)),
+        Command::Run(options) => block_on(work::run(&Replicator::new(to_write(options)?)?, options, printer)),
+        Command::Clone(options) => block_on(work::clone(&Replicator::new(to_write(options)?)?, printer)),
         Command::Replay(options) => {
             let config = require_rows(load_to_write(&options.target, options.overwrite, false, false)?)?;
             block_on(past::replay(config, options, printer))
@@ -135,7 +137,7 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
         }
         Command::Verify(options) => {
             let config = load_to_write(&options.target, options.overwrite, options.replace_copy, options.takeover)?;
-            block_on(work::compare(config, options, printer))
+            block_on(work::compare(&Replicator::new(config)?, options, printer))
         }
         Command::Journal(what) => journal::run(what, printer),
         Command::Completions { shell } => manual::completions(*shell, printer).map(|()| Exit::Done),
@@ -154,21 +156,33 @@ async fn drop_slot(config: &Config, target: &Target, printer: Printer) -> Result
 }
 
 /// Prints the findings of `check`. With `print_iam`, prints only the IAM policies.
-async fn check(config: &Config, print_iam: bool, printer: Printer) -> Result<Exit> {
+async fn check(replicator: &Replicator, print_iam: bool, printer: Printer) -> Result<Exit> {
     if print_iam {
-        ops::check::policies(config)?.iter().try_for_each(|policy| printer.policy(policy))?;
+        ops::check::policies(replicator.config())?.iter().try_for_each(|policy| printer.policy(policy))?;
         return Ok(Exit::Done);
     }
-    let findings = ops::check::check(config).await;
+    let findings = replicator.check().await;
     let wrong = findings.iter().any(|finding| finding.severity == Level::Error);
     printer.findings(findings)?;
     Ok(if wrong { Exit::Failed } else { Exit::Done })
 }
 
+/// Returns the status of every pipeline. If a status cannot be read, its row shows the error. The first such error is
+/// also returned.
+async fn status(replicator: &Replicator) -> (Views, Result<()>) {
+    let results = replicator.status().await;
+    let row = |(name, result): (&str, &Result<View>)| match result {
+        Ok(view) => view.clone(),
+        Err(error) => View::new(name, State::Unknown, [Reason::Failed(error.to_string())]),
+    };
+    let pipelines = replicator.config().names().into_iter().zip(&results).map(row).collect();
+    (Views { pipelines }, results.into_iter().try_for_each(|result| result.map(drop)))
+}
+
 /// Shows the status of every pipeline: once, or every second until stopped if `again` is true.
-async fn watch(config: &Config, again: bool, printer: Printer) -> Result<Exit> {
+async fn watch(replicator: &Replicator, again: bool, printer: Printer) -> Result<Exit> {
     if !again {
-        let (views, known) = ops::status::status(config).await;
+        let (views, known) = status(replicator).await;
         printer.status(&views)?;
         return known.map(|()| Exit::Done);
     }
@@ -179,7 +193,7 @@ async fn watch(config: &Config, again: bool, printer: Printer) -> Result<Exit> {
         let (views, _) = tokio::select! {
             biased;
             () = stop.cancelled() => return Ok(Exit::Done),
-            looked = ops::status::status(config) => looked,
+            looked = status(replicator) => looked,
         };
         if !printer.draw(&views, &mut screen)? {
             return Ok(Exit::Done);
@@ -212,14 +226,7 @@ fn require_rows(config: Config) -> Result<Config> {
 
 /// Fails if one of the chosen pipelines writes or reads a topic. The failover commands call it.
 fn refuse_topics(config: Config) -> Result<Config> {
-    match config.pipelines.iter().find(|pipeline| pipeline.has_topic()) {
-        None => Ok(config),
-        Some(pipeline) => Err(Error::config(format!(
-            "cannot fail over pipeline {}: this command does not support Kafka; choose other pipelines with \
-             `-p`, or follow the steps in docs/kafka.md",
-            Slice::pipeline(&pipeline.name)
-        ))),
-    }
+    config.refuse_topics().map(|()| config)
 }
 
 /// Calls [`read`] and [`enter`].
@@ -238,21 +245,7 @@ fn read(target: &Target) -> Result<Config> {
 
 /// Keeps only the pipelines that the user has chosen, becomes the owner of their state, and checks that state.
 fn enter(mut config: Config, target: &Target) -> Result<Config> {
-    for name in &target.pipelines {
-        let known = config.names();
-        if !known.iter().any(|known| Slice::pipeline(known) == name) {
-            let mut known: Vec<_> = known.into_iter().map(Slice::pipeline).collect();
-            known.dedup();
-            return Err(Error::config(format!(
-                "cannot find pipeline {name:?}: the file has only {}",
-                known.join(", ")
-            )));
-        }
-    }
-    if !target.pipelines.is_empty() {
-        config.pipelines.retain(|pipeline| target.pipelines.iter().any(|name| name == Slice::pipeline(&pipeline.name)));
-        config.object_pipelines.retain(|pipeline| target.pipelines.contains(&pipeline.name));
-    }
+    config.select(&target.pipelines)?;
     // A pipeline may read the journal in the folder of another one.
     let shared = config
         .pipelines

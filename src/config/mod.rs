@@ -1,4 +1,5 @@
-//! Reads a YAML file into a [`Config`], and makes every check that needs no connection.
+//! The [`Config`]: plain values, which a program builds or a YAML file describes. Every check that needs no connection is
+//! made here.
 //!
 //! Teleport's `clone.yaml` is a valid configuration, unchanged. Every error is one sentence that names the file, the
 //! line and the key. It never shows a value, because connection strings contain passwords. `docs/configuration.md`
@@ -20,10 +21,14 @@ use driftless_core::timing::Timing;
 use driftless_core::yaml::tree::{self, Value};
 use driftless_core::yaml::{Context, Environment, Process, Section, expand};
 use driftless_engine::admit::Permissions;
+pub use driftless_teleport::filter::classes::Class;
+pub use driftless_teleport::filter::rules::Rules;
 pub use objects::ObjectPipeline;
 pub use pipeline::{Enabled, Journal, Lanes, Pipeline, Snapshot};
 
-/// The contents of a configuration file. A few fields come from the command line.
+use crate::registry::Registry;
+
+/// The pipelines of one process, and what they have in common.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The pipelines that copy rows. A pipeline that reads a topic has one entry for each partition.
@@ -46,9 +51,71 @@ pub struct Config {
     pub permissions: Permissions,
     /// The periods, and the limits for an answer. The settings of each side hold a copy.
     pub timing: Timing,
+    /// The pipelines that [`Config::select`] has left out.
+    pub(crate) unselected: Vec<Pipeline>,
 }
 
 impl Config {
+    /// Returns a configuration of these pipelines, with the defaults of a file. [`crate::Replicator::new`] checks it.
+    pub fn new(pipelines: impl IntoIterator<Item = Pipeline>) -> Self {
+        Self {
+            pipelines: pipelines.into_iter().flat_map(pipeline::sliced).collect(),
+            object_pipelines: Vec::new(),
+            state_dir: "driftless-state".into(),
+            memory: 256 << 20,
+            listen: Some(SocketAddr::from(([127, 0, 0, 1], 9464))),
+            is_listen_chosen: false,
+            notes: Vec::new(),
+            permissions: Permissions::default(),
+            timing: Timing::default(),
+            unselected: Vec::new(),
+        }
+    }
+
+    /// Fails if the pipelines contradict themselves or each other. Notes which of them share a source.
+    pub(crate) fn check(&mut self) -> Result<()> {
+        self.pipelines.iter().try_for_each(|one| one.check().map_err(|mistake| mistake.of(one)))?;
+        let all = [&self.pipelines[..], &self.unselected].concat();
+        pipeline::check_journals(&all)?;
+        pipeline::fill_shares(&mut self.pipelines, &all);
+        let names = self.names();
+        if let Some(name) = names.iter().enumerate().find_map(|(i, name)| names[..i].contains(name).then_some(name)) {
+            let name = Slice::pipeline(name);
+            return Err(Error::config(format!("two pipelines are called `{name}`; give each a `name` of its own")));
+        }
+        pipeline::check_readers(&self.pipelines)
+    }
+
+    /// Keeps only the pipelines with these names, or all if there are no names. The others still count as readers of a
+    /// shared journal.
+    ///
+    /// # Errors
+    /// Config, for an unknown name.
+    pub fn select(&mut self, names: &[String]) -> Result<()> {
+        let mut known: Vec<_> = self.names().into_iter().map(Slice::pipeline).collect();
+        known.dedup();
+        if let Some(name) = names.iter().find(|name| !known.contains(&name.as_str())) {
+            return Err(Error::config(format!(
+                "cannot find pipeline {name:?}: the file has only {}",
+                known.join(", ")
+            )));
+        }
+        let is_chosen = |one: &str| names.is_empty() || names.iter().any(|name| name == Slice::pipeline(one));
+        self.unselected.extend(self.pipelines.extract_if(.., |one| !is_chosen(&one.name)));
+        self.object_pipelines.retain(|one| is_chosen(&one.name));
+        Ok(())
+    }
+
+    /// Fails if a pipeline writes or reads a topic. The failover commands call it.
+    pub(crate) fn refuse_topics(&self) -> Result<()> {
+        let Some(pipeline) = self.pipelines.iter().find(|pipeline| pipeline.has_topic()) else { return Ok(()) };
+        Err(Error::config(format!(
+            "cannot fail over pipeline {}: this command does not support Kafka; choose other pipelines with `-p`, or \
+             follow the steps in docs/kafka.md",
+            Slice::pipeline(&pipeline.name)
+        )))
+    }
+
     /// Returns this configuration with the permission to take over.
     pub(crate) fn taking_over(&self) -> Self {
         Self { permissions: Permissions { takeover: true, ..self.permissions }, ..self.clone() }
@@ -92,42 +159,38 @@ pub fn load(path: &Path) -> Result<Config> {
 /// Reads and checks the text of a configuration file, like [`load`]. `file` is the name of the file, for errors.
 /// Relative paths stay relative.
 pub fn parse(file: &str, text: &str, environment: &dyn Environment) -> Result<Config> {
+    parse_with(&Registry::default(), file, text, environment)
+}
+
+/// Like [`parse`], with the backends of `registry`.
+pub fn parse_with(registry: &Registry, file: &str, text: &str, environment: &dyn Environment) -> Result<Config> {
     let timing = timing::read(environment)?;
     let context = Context { file, environment, notes: RefCell::default(), timing };
     let tree = tree::parse(file, text)?;
     let top = Section::new(&context, "", &tree)?;
-    let mut collector = Collector::default();
+    let mut collector = Collector { registry: registry.clone(), ..Collector::default() };
     collector.read(&top)?;
     match top.own("pipelines") {
         None => collector.add(&top)?,
         Some(list) => read_pipeline_list(&top, list, &mut collector)?,
     }
     top.finish()?;
-    let (mut pipelines, mut object_pipelines) = (collector.pipelines, collector.object_pipelines);
-    pipeline::check_journals(file, &pipelines)?;
-    pipeline::fill_shares(&mut pipelines);
-    objects::check_announced_by(file, &object_pipelines, &pipelines)?;
-    let memory = collector.memory.unwrap_or(256 << 20);
-    let share = MAX_OBJECT_MEMORY.min(memory / (pipelines.len() + object_pipelines.len()) as u64);
+    let (usual, mut object_pipelines) = (Config::new(collector.pipelines), collector.object_pipelines);
+    objects::check_announced_by(file, &object_pipelines, &usual.pipelines)?;
+    let memory = collector.memory.unwrap_or(usual.memory);
+    let share = MAX_OBJECT_MEMORY.min(memory / (usual.pipelines.len() + object_pipelines.len()) as u64);
     object_pipelines.iter_mut().for_each(|pipeline| pipeline.memory = share);
-    let config = Config {
+    let mut config = Config {
         memory: memory - share * object_pipelines.len() as u64,
-        pipelines,
         object_pipelines,
-        state_dir: collector.state_dir.unwrap_or_else(|| "driftless-state".into()),
+        state_dir: collector.state_dir.unwrap_or(usual.state_dir),
         is_listen_chosen: collector.listen.is_some(),
-        listen: collector.listen.unwrap_or(Some(SocketAddr::from(([127, 0, 0, 1], 9464)))),
+        listen: collector.listen.unwrap_or(usual.listen),
         notes: context.notes.into_inner(),
-        permissions: Permissions::default(),
         timing,
+        ..usual
     };
-    let names = config.names();
-    if let Some(name) = names.iter().enumerate().find_map(|(i, name)| names[..i].contains(name).then_some(name)) {
-        let name = Slice::pipeline(name);
-        let what = format!("cannot read {file}: two pipelines are called `{name}`; give each a `name` of its own");
-        return Err(Error::config(what));
-    }
-    pipeline::check_readers(file, &config.pipelines)?;
+    config.check().map_err(|error| error.during(format!("read {file}")))?;
     Ok(config)
 }
 
@@ -154,6 +217,7 @@ fn read_pipeline_list(top: &Section<'_>, list: &tree::Node, collector: &mut Coll
 /// pipeline, and must have the same value everywhere.
 #[derive(Default)]
 struct Collector {
+    registry: Registry,
     pipelines: Vec<Pipeline>,
     object_pipelines: Vec<ObjectPipeline>,
     state_dir: Option<PathBuf>,
@@ -165,7 +229,7 @@ impl Collector {
     fn add(&mut self, section: &Section<'_>) -> Result<()> {
         match objects::has_object_side(section)? {
             true => self.object_pipelines.push(objects::read(section)?),
-            false => self.pipelines.extend(pipeline::sliced(pipeline::read(section)?)),
+            false => self.pipelines.push(pipeline::read(section, &self.registry)?),
         }
         Ok(())
     }

@@ -84,7 +84,7 @@ pub(super) fn read(section: &Section<'_>) -> Result<ObjectPipeline> {
 pub(super) fn check_announced_by(file: &str, objects: &[ObjectPipeline], others: &[Pipeline]) -> Result<()> {
     let announces = |name: &String| {
         objects.iter().any(|one| one.name == *name && one.src.layout == Layout::AuditLog)
-            || others.iter().any(|one| one.name == *name && one.is_audit)
+            || others.iter().any(|one| one.name == *name && one.is_audit())
     };
     match objects.iter().find(|one| one.announced_by.as_ref().is_some_and(|name| !announces(name))) {
         None => Ok(()),

@@ -11,6 +11,7 @@ use driftless_core::yaml::{Secret, Section};
 use driftless_teleport::filter::rules::Rules;
 
 use crate::config::{rules, side};
+use crate::registry::Registry;
 
 /// The configuration of a pipeline: one source, one sink, one stream name.
 #[derive(Clone, Debug)]
@@ -21,8 +22,7 @@ pub struct Pipeline {
     pub src: Arc<dyn Settings>,
     /// The destination.
     pub dst: Arc<dyn Settings>,
-    /// Whether the pipeline copies Teleport's audit events (`layout: audit`). Both sides then have the raw layout.
-    pub is_audit: bool,
+
     /// Names of all pipelines in the file with this source, including this one, in the order of the file.
     pub(crate) shares: Vec<String>,
     /// The name of the source's reader, after which its slot and its journal are named. By default the pipeline's name.
@@ -103,41 +103,58 @@ const MAX_NAME: usize = 50;
 const MAX_PARALLEL: i64 = 1024;
 
 /// Reads the keys of a pipeline. The caller reads the process-wide keys, and refuses unknown keys.
-pub(super) fn read(section: &Section<'_>) -> Result<Pipeline> {
-    let src = side::read(section, Side::Source)?;
-    let dst = side::read(section, Side::Sink)?;
+pub(super) fn read(section: &Section<'_>, registry: &Registry) -> Result<Pipeline> {
+    let (src, dst) = (side::read(section, Side::Source, registry)?, side::read(section, Side::Sink, registry)?);
     let name = read_name(section, || default_name(&*src, &*dst))?;
-    check_sides(section, &*src, &*dst)?;
-    let (lanes, journal) = (lanes(section)?, journal(section, &*src)?);
-    if let (Lanes::Fixed(2..), Some(why)) = (lanes, one_lane(&*src, &journal)) {
-        return Err(section.wrong("lanes", why));
+    check_sides(&*src, &*dst).map_err(|mistake| mistake.at(section))?;
+    let usual = Pipeline::new(&name, src, dst);
+    let pipeline = Pipeline {
+        reader: section.text("reader")?.unwrap_or(name),
+        lanes: lanes(section)?,
+        journal: journal(section, usual.journal)?,
+        rules: rules::read(section, &*usual.src)?,
+        parallel: read_parallel(section, usual.parallel)?,
+        force: section.boolean("force")?.unwrap_or(usual.force),
+        prune: section.boolean("prune")?.unwrap_or(usual.prune),
+        snapshot: section
+            .choice("snapshot", &[("copy", Snapshot::Copy), ("diff", Snapshot::Diff)])?
+            .unwrap_or(usual.snapshot),
+        max_retained: section.size("max_retained", 64 << 20)?.unwrap_or(usual.max_retained),
+        manage: manage(section, usual.manage)?,
+        lag_budget: section.duration("lag_budget")?.unwrap_or(usual.lag_budget),
+        ..usual
+    };
+    pipeline.check().map_err(|mistake| mistake.at(section))?;
+    Ok(pipeline)
+}
+
+/// What is wrong with a pipeline, whether a file or a program has described it.
+pub(super) enum Mistake {
+    /// The key, and the rest of a sentence about it.
+    Key(&'static str, String),
+    /// The side to point at, and a sentence about both sides.
+    Sides(&'static str, String),
+}
+
+impl Mistake {
+    fn at(self, section: &Section<'_>) -> Error {
+        match self {
+            Self::Key(key, what) => section.wrong(key, what),
+            Self::Sides(side, what) => section.context.error(section.line_of(side), what),
+        }
     }
-    if matches!(lanes, Lanes::Fixed(2..)) && dst.is_topic() {
-        return Err(section.wrong("lanes", "must be 1 for a topic, because one producer fills all its partitions"));
+
+    pub(super) fn of(self, pipeline: &Pipeline) -> Error {
+        let what = match self {
+            Self::Key(key, what) => format!("`{key}` {what}"),
+            Self::Sides(_, what) => what,
+        };
+        Error::config(what).during(format!("use pipeline {:?}", pipeline.name))
     }
-    let rules = rules::read(section, &*src)?;
-    if src.is_topic() && !rules.rename.is_empty() {
-        return Err(section.wrong("rename", "would move keys to other partitions; rename them in the capture"));
-    }
-    let snapshots = [("copy", Snapshot::Copy), ("diff", Snapshot::Diff)];
-    Ok(Pipeline {
-        reader: section.text("reader")?.map_or(Ok(name.clone()), |reader| check_name(section, "reader", reader))?,
-        name,
-        parallel: read_parallel(section, 4)?,
-        force: section.boolean("force")?.unwrap_or(false),
-        prune: section.boolean("prune")?.unwrap_or(false),
-        snapshot: section.choice("snapshot", &snapshots)?.unwrap_or(Snapshot::Copy),
-        journal,
-        max_retained: section.size("max_retained", 64 << 20)?.unwrap_or(20 << 30),
-        manage: manage(section)?,
-        lanes,
-        lag_budget: section.duration("lag_budget")?.unwrap_or(Duration::from_secs(5)),
-        rules,
-        is_audit: src.is_audit(),
-        shares: Vec::new(),
-        src,
-        dst,
-    })
+}
+
+fn wrong(key: &'static str, what: impl Into<String>) -> Result<(), Mistake> {
+    Err(Mistake::Key(key, what.into()))
 }
 
 /// Splits a pipeline that reads a topic into one pipeline per partition (*slice*). Other pipelines stay as they are.
@@ -160,25 +177,26 @@ pub(super) fn read_name(section: &Section<'_>, default: impl FnOnce() -> String)
         Some(_) => section.text("name")?.unwrap_or_default(),
         None => default(),
     };
-    check_name(section, "name", name)
+    check_name("name", &name).map_err(|mistake| mistake.at(section))?;
+    Ok(name)
 }
 
-fn check_name(section: &Section<'_>, key: &str, name: String) -> Result<String> {
+fn check_name(key: &'static str, name: &str) -> Result<(), Mistake> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.len() <= MAX_NAME && name.chars().all(is_plain) {
-        return Ok(name);
+        return Ok(());
     }
     let what = format!(
         "must begin with a letter or digit, and have at most {MAX_NAME} characters: letters, digits, `-`, `_`, `.`; \
          driftless names files and slots after it"
     );
-    Err(section.wrong(key, what))
+    wrong(key, what)
 }
 
 /// Reads the key `parallel`. Like Teleport, treats 0 and less as 1.
-pub(super) fn read_parallel(section: &Section<'_>, default: i64) -> Result<usize> {
-    let parallel = section.number("parallel", i64::MIN, MAX_PARALLEL)?.unwrap_or(default).max(1);
-    Ok(usize::try_from(parallel).expect("a number from 1 to 1024 fits"))
+pub(super) fn read_parallel(section: &Section<'_>, default: usize) -> Result<usize> {
+    let parallel = section.number("parallel", i64::MIN, MAX_PARALLEL)?;
+    Ok(parallel.map_or(default, |parallel| usize::try_from(parallel).unwrap_or(1).max(1)))
 }
 
 fn default_name(src: &dyn Settings, dst: &dyn Settings) -> String {
@@ -187,6 +205,65 @@ fn default_name(src: &dyn Settings, dst: &dyn Settings) -> String {
 }
 
 impl Pipeline {
+    /// Returns a pipeline from `src` to `dst`, with the defaults of a configuration file.
+    pub fn new(name: &str, src: Arc<dyn Settings>, dst: Arc<dyn Settings>) -> Self {
+        // By default take no snapshots of a raw table: it may have any size, and its owner pays for each complete read.
+        let is_expensive = src.traits().is_billed && src.layout() == Layout::Raw;
+        let journal = Journal {
+            enabled: Enabled::Auto,
+            max_bytes: 50 << 30,
+            retain: Duration::from_secs(86_400),
+            snapshot_every: (!is_expensive).then_some(Duration::from_secs(86_400)),
+            key: None,
+            old_keys: Vec::new(),
+        };
+        Self {
+            name: name.to_owned(),
+            src,
+            dst,
+            shares: Vec::new(),
+            reader: name.to_owned(),
+            parallel: 4,
+            force: false,
+            prune: false,
+            snapshot: Snapshot::Copy,
+            journal,
+            max_retained: 20 << 30,
+            manage: Manage { slot: true, publication: true, stream: false },
+            lanes: Lanes::Auto,
+            lag_budget: Duration::from_secs(5),
+            rules: Rules::default(),
+        }
+    }
+
+    /// Fails if the pipeline's settings contradict each other.
+    pub(super) fn check(&self) -> Result<(), Mistake> {
+        for (key, name) in [("name", &self.name), ("reader", &self.reader)] {
+            check_name(key, if self.src.slice().is_some() { Slice::pipeline(name) } else { name })?;
+        }
+        check_sides(&*self.src, &*self.dst)?;
+        match (self.lanes, one_lane(&*self.src, &self.journal)) {
+            (Lanes::Fixed(0 | 65..), _) => wrong("lanes", "must be from 1 to 64"),
+            (Lanes::Fixed(2..), Some(why)) => wrong("lanes", why),
+            (Lanes::Fixed(2..), None) if self.dst.is_topic() => {
+                wrong("lanes", "must be 1 for a topic, because one producer fills all its partitions")
+            }
+            _ if self.src.is_topic() && !self.rules.rename.is_empty() => {
+                wrong("rename", "would move keys to other partitions; rename them in the capture")
+            }
+            _ if self.src.layout() == Layout::Raw && !self.rules.is_empty() => {
+                wrong("rules", "work only in Teleport's layout")
+            }
+            _ if self.parallel == 0 => wrong("parallel", "must be at least 1"),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether the pipeline copies Teleport's audit events (`layout: audit`). Both sides then have the raw layout.
+    pub fn is_audit(&self) -> bool {
+        self.src.is_audit()
+    }
+
     /// Whether the pipeline reads its source through a journal.
     pub fn is_journaled(&self) -> bool {
         match self.journal.enabled {
@@ -213,12 +290,12 @@ impl Pipeline {
     }
 }
 
-fn check_sides(section: &Section<'_>, src: &dyn Settings, dst: &dyn Settings) -> Result<()> {
+fn check_sides(src: &dyn Settings, dst: &dyn Settings) -> Result<(), Mistake> {
     if (src.layout(), src.is_audit()) != (dst.layout(), dst.is_audit()) {
-        return Err(section.wrong("layout", "must be the same in `src` and `dst`"));
+        return wrong("layout", "must be the same in `src` and `dst`");
     }
     if src.is_topic() && dst.is_topic() {
-        return Err(section.wrong("dst", "cannot be a topic if `src` is one; use the original source as `src`"));
+        return wrong("dst", "cannot be a topic if `src` is one; use the original source as `src`");
     }
     let has_topic = src.is_topic() || dst.is_topic();
     if src.layout() == Layout::Raw && !src.is_audit() && !has_topic && src.backend() != dst.backend() {
@@ -228,26 +305,16 @@ fn check_sides(section: &Section<'_>, src: &dyn Settings, dst: &dyn Settings) ->
             src.backend(),
             dst.backend()
         );
-        return Err(section.context.error(section.line_of("src"), what));
+        return Err(Mistake::Sides("src", what));
     }
     if let Some(store) = src.same_store(dst) {
         let what = format!("`src` and `dst` are the same {store}; choose another destination");
-        return Err(section.context.error(section.line_of("dst"), what));
+        return Err(Mistake::Sides("dst", what));
     }
     Ok(())
 }
 
-fn journal(section: &Section<'_>, src: &dyn Settings) -> Result<Journal> {
-    // By default take no snapshots of a raw table: it may have any size, and its owner pays for each complete read.
-    let is_expensive = src.traits().is_billed && src.layout() == Layout::Raw;
-    let mut journal = Journal {
-        enabled: Enabled::Auto,
-        max_bytes: 50 << 30,
-        retain: Duration::from_secs(86_400),
-        snapshot_every: (!is_expensive).then_some(Duration::from_secs(86_400)),
-        key: None,
-        old_keys: Vec::new(),
-    };
+fn journal(section: &Section<'_>, mut journal: Journal) -> Result<Journal> {
     let Some(keys) = section.section("journal")? else { return Ok(journal) };
     let (on, off) = (Enabled::On, Enabled::Off);
     let words = [("auto", Enabled::Auto), ("true", on), ("false", off), ("on", on), ("off", off)];
@@ -267,8 +334,7 @@ fn journal(section: &Section<'_>, src: &dyn Settings) -> Result<Journal> {
     Ok(journal)
 }
 
-fn manage(section: &Section<'_>) -> Result<Manage> {
-    let mut manage = Manage { slot: true, publication: true, stream: false };
+fn manage(section: &Section<'_>, mut manage: Manage) -> Result<Manage> {
     let Some(keys) = section.section("manage")? else { return Ok(manage) };
     manage.slot = keys.boolean("slot")?.unwrap_or(manage.slot);
     manage.publication = keys.boolean("publication")?.unwrap_or(manage.publication);
@@ -296,21 +362,20 @@ fn lanes(section: &Section<'_>) -> Result<Lanes> {
 }
 
 /// Sets `shares` in each pipeline: the names of all pipelines with the same source.
-pub(super) fn fill_shares(pipelines: &mut [Pipeline]) {
-    for index in 0..pipelines.len() {
-        let same_source = pipelines.iter().filter(|other| other.src.equals(&*pipelines[index].src));
-        let names = same_source.map(|other| other.name.clone()).collect();
-        pipelines[index].shares = names;
+pub(super) fn fill_shares(pipelines: &mut [Pipeline], all: &[Pipeline]) {
+    for pipeline in pipelines {
+        pipeline.shares =
+            all.iter().filter(|other| other.src.equals(&*pipeline.src)).map(|other| other.name.clone()).collect();
     }
 }
 
 /// Fails if two pipelines with the same source have different `journal` settings.
-pub(super) fn check_journals(file: &str, pipelines: &[Pipeline]) -> Result<()> {
+pub(super) fn check_journals(pipelines: &[Pipeline]) -> Result<()> {
     for (i, later) in pipelines.iter().enumerate() {
         let conflicts = |earlier: &&Pipeline| earlier.src.equals(&*later.src) && earlier.journal != later.journal;
         if let Some(earlier) = pipelines[..i].iter().find(conflicts) {
             return Err(Error::config(format!(
-                "cannot read {file}: pipelines `{}` and `{}` read the same source and share its journal, but their \
+                "pipelines `{}` and `{}` read the same source and share its journal, but their \
                  `journal` settings differ; set `journal` once at the top of the file, or make both equal",
                 earlier.name, later.name
             )));
@@ -320,7 +385,7 @@ pub(super) fn check_journals(file: &str, pipelines: &[Pipeline]) -> Result<()> {
 }
 
 /// Fails unless exactly those pipelines have the same reader that share a source through a journal.
-pub(super) fn check_readers(file: &str, pipelines: &[Pipeline]) -> Result<()> {
+pub(super) fn check_readers(pipelines: &[Pipeline]) -> Result<()> {
     for (i, later) in pipelines.iter().enumerate() {
         for earlier in &pipelines[..i] {
             let (first, second) = (&earlier.name, &later.name);
@@ -337,7 +402,7 @@ pub(super) fn check_readers(file: &str, pipelines: &[Pipeline]) -> Result<()> {
             } else {
                 continue;
             };
-            return Err(Error::config(format!("cannot read {file}: pipelines `{first}` and `{second}` {what}")));
+            return Err(Error::config(format!("pipelines `{first}` and `{second}` {what}")));
         }
     }
     Ok(())

@@ -8,10 +8,10 @@ use driftless_core::endpoint::{Settings, Side};
 use driftless_core::error::Result;
 use driftless_core::yaml::Section;
 
-use crate::registry::{ALL, HAS_ALL_BACKENDS};
+use crate::registry::{HAS_ALL_BACKENDS, Registry};
 
 /// Reads one side of a pipeline.
-pub(super) fn read(pipeline: &Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
+pub(super) fn read(pipeline: &Section<'_>, side: Side, registry: &Registry) -> Result<Arc<dyn Settings>> {
     let (name, what) = match side {
         Side::Source => ("src", "changes come from"),
         Side::Sink => ("dst", "changes go to"),
@@ -21,27 +21,27 @@ pub(super) fn read(pipeline: &Section<'_>, side: Side) -> Result<Arc<dyn Setting
         return Err(pipeline.context.error(pipeline.line, what));
     };
     let keys = Section::new(pipeline.context, name, node)?;
-    let kind = keys.required("type", &types())?;
+    let kind = keys.required("type", &types(registry))?;
     // Teleport's `storage:` section also has these keys, and users may copy that section whole.
     keys.accept(&["audit_events_uri", "audit_sessions_uri", "audit_retention_period"]);
-    if let Some(backend) = ALL.iter().find(|one| one.backend.0 == kind || one.aliases.contains(&kind.as_str())) {
+    if let Some(backend) = registry.find(&kind) {
         return (backend.read)(keys, side);
     }
     let Some((_, known)) = UNSUPPORTED.iter().find(|(name, _)| *name == kind) else {
         let lacking = if HAS_ALL_BACKENDS { "" } else { "; this build of driftless lacks some backends" };
-        let what = format!("is not a type of store that driftless knows; it must be {}{lacking}", types());
+        let what = format!("is not a type of store that driftless knows; it must be {}{lacking}", types(registry));
         return Err(keys.wrong("type", what));
     };
     keys.accept(known);
-    let what = format!("is {kind}, which this version of driftless cannot replicate; it must be {}", types());
+    let what = format!("is {kind}, which this version of driftless cannot replicate; it must be {}", types(registry));
     let refused = keys.wrong("type", what);
     keys.finish()?;
     Err(refused)
 }
 
 /// Returns the supported types, for messages.
-fn types() -> String {
-    let names: Vec<_> = ALL.iter().map(|backend| backend.backend.0).collect();
+fn types(registry: &Registry) -> String {
+    let names = registry.names();
     match names.split_last() {
         Some((last, others)) if !others.is_empty() => format!("{} or {last}", others.join(", ")),
         _ => names.join(""),

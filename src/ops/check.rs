@@ -2,17 +2,16 @@
 //!
 //! One error does not hide another: after an error, `check` continues with every other check that is still possible.
 
-use driftless_core::endpoint::{Capacity, Inspect, Side, SinkEndpoint, SourceEndpoint};
+use driftless_core::endpoint::{Capacity, Inspect, SinkEndpoint, SourceEndpoint};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::guard::Guard as _;
-use driftless_core::model::{Finding, Layout, Level, Owner, Slice, StreamRecord};
+use driftless_core::model::{Finding, Level, Owner, Slice, StreamRecord};
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::preflight::{self, refusals};
 use driftless_engine::status::Shared;
-use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, Pipeline, Snapshot};
+use crate::config::{Config, ObjectPipeline, Pipeline, Snapshot};
 use crate::ops::cost::cost;
 use crate::ops::objects::{self, ObjectRoute};
 use crate::ops::outcome::{CheckResult, Policy};
@@ -20,27 +19,21 @@ use crate::ops::route::Route;
 use crate::ops::status::inspect;
 use crate::ops::{owner, pair, shared, work};
 
-/// Returns all findings, for every pipeline of the configuration.
-pub async fn check(config: &Config) -> Vec<CheckResult> {
-    let mut all = Vec::new();
-    for siblings in config.pipelines.chunk_by(|one, next| Slice::are_siblings(&one.name, &next.name)) {
-        all.extend(merged(join_all(siblings.iter().map(|pipeline| check_pipeline(config, pipeline))).await));
-    }
-    for pipeline in &config.object_pipelines {
-        let mut findings = Findings { name: pipeline.name.clone(), list: Vec::new(), failed: Vec::new() };
-        match ObjectRoute::open(config, pipeline) {
-            Ok(route) => {
-                let found = waiting(format!("the listings of {}", pipeline.name), objects::check::check(&route)).await;
-                found.into_iter().for_each(|(side, finding)| findings.add_all(side, vec![finding]));
-            }
-            Err(error) => findings.error("", &error),
+/// Returns the findings about a pipeline that copies objects.
+pub async fn check_objects(config: &Config, pipeline: &ObjectPipeline) -> Vec<CheckResult> {
+    let mut findings = Findings { name: pipeline.name.clone(), list: Vec::new(), failed: Vec::new() };
+    match ObjectRoute::open(config, pipeline) {
+        Ok(route) => {
+            let found = waiting(format!("the listings of {}", pipeline.name), objects::check::check(&route)).await;
+            found.into_iter().for_each(|(side, finding)| findings.add_all(side, vec![finding]));
         }
-        all.extend(findings.list);
+        Err(error) => findings.error("", &error),
     }
-    all
+    findings.list
 }
 
-async fn check_pipeline(config: &Config, pipeline: &Pipeline) -> Vec<CheckResult> {
+/// Returns the findings about a pipeline that copies rows.
+pub async fn check_pipeline(config: &Config, pipeline: &Pipeline) -> Vec<CheckResult> {
     let mut findings = Findings { name: pipeline.name.clone(), list: Vec::new(), failed: Vec::new() };
     match Route::open(config, pipeline) {
         Ok(route) => {
@@ -54,7 +47,7 @@ async fn check_pipeline(config: &Config, pipeline: &Pipeline) -> Vec<CheckResult
 }
 
 /// Merges the findings of all slices of one pipeline. Shows a repeated finding once, under the pipeline's name.
-fn merged(siblings: Vec<Vec<CheckResult>>) -> Vec<CheckResult> {
+pub fn merged(siblings: Vec<Vec<CheckResult>>) -> Vec<CheckResult> {
     let general = |finding: &CheckResult| finding.what.replace(&finding.name, Slice::pipeline(&finding.name));
     let mut all: Vec<CheckResult> = Vec::new();
     for finding in siblings.into_iter().flatten() {
@@ -269,7 +262,7 @@ impl Findings {
         if pipeline.force || pipeline.snapshot != Snapshot::Diff || !matches!(holds_data(sink).await, Ok(true)) {
             return;
         }
-        let extra = if pipeline.is_audit { "keeps" } else { "removes" };
+        let extra = if pipeline.is_audit() { "keeps" } else { "removes" };
         let what =
             format!("holds data: `run` overwrites what differs from the source, and {extra} what the source lacks");
         self.add("dst", Level::Note, format!("{} {what}", sink.place), "");

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use driftless_core::error::{Error, Result};
 
 use crate::config;
-use crate::ops::control::{self, Process, Request};
+use crate::ops::control::{self, Process};
 use crate::ops::local::Local;
 use crate::ops::outcome::Verified;
 use crate::ops::verify::verify;
@@ -71,7 +71,7 @@ pub async fn demo(keep: Option<&Path>, say: &mut (dyn FnMut(&str) + Send)) -> Re
     say("the cluster stopped writing; comparing both sides: driftless verify -c clone.yaml");
     let config = config::load(&program.config)?;
     let pipeline = config.pipelines.first().ok_or_else(|| Error::bug("cannot read the demo's configuration"))?;
-    let (verified, _) = verify(&config, pipeline, false, 0).await?;
+    let verified = verify(&config, pipeline, false, 0).await?;
     kill(running)?;
     Ok(DemoResult { writes, missed, verified })
 }

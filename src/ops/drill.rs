@@ -19,7 +19,6 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Layout;
-use driftless_core::yaml::Process;
 use driftless_engine::status::Shared;
 use driftless_teleport::cluster::{self, Contents};
 use driftless_teleport::filter::classes::Class;
@@ -28,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 
-use crate::config::{self, Config, Pipeline};
+use crate::config::{Config, Pipeline};
 use crate::ops::copy::copy;
 use crate::ops::local::Local;
 use crate::ops::owner;
@@ -156,25 +155,17 @@ impl Scratch {
 
     /// Copies the destination of `pipeline` here. Returns a configuration whose source is the scratch copy.
     async fn copy(&self, pipeline: &Pipeline, stop: CancellationToken) -> Result<Config> {
-        let side = |name| format!("{{ type: sqlite, path: {:?} }}", self.dir.join(name).display().to_string());
+        let side = |name| Arc::new(driftless_sqlite::Options::new(self.dir.join(name)));
+        let config = |one| Config { state_dir: self.dir.join("state"), ..Config::new([one]) };
+        let mut fill = Pipeline::new("drill", Arc::clone(&pipeline.dst), side("backend"));
         // Without integrations, the server cannot act on other systems, such as a chat or a cloud account.
-        let text = format!(
-            "name: drill\nsrc: {}\ndst: {}\nstate_dir: {:?}\ndrop: [presence, integrations]\n",
-            side("backend"),
-            side("none"),
-            self.dir.join("state").display().to_string()
-        );
-        let mut config = config::parse("the configuration of a drill", &text, &Process)?;
-        let [scratch] = &mut config.pipelines[..] else { return Err(Error::bug("a drill needs exactly one pipeline")) };
-        let none = std::mem::replace(&mut scratch.dst, Arc::clone(&scratch.src));
-        scratch.src = Arc::clone(&pipeline.dst);
-        let copying = copy(&config, &config.pipelines[0], Shared::new(&pipeline.name), stop);
+        fill.rules.drop = vec![Class::Presence, Class::Integrations];
+        let filling = config(fill);
+        let copying = copy(&filling, &filling.pipelines[0], Shared::new(&pipeline.name), stop);
         // Hide the copy's log lines: they name a pipeline `drill` that the operator never configured.
         let copied = copying.with_subscriber(NoSubscriber::default()).await?;
         copied.ok_or_else(stopped)?;
-        let scratch = &mut config.pipelines[0];
-        scratch.src = std::mem::replace(&mut scratch.dst, none);
-        Ok(config)
+        Ok(config(Pipeline::new("drill", side("backend"), side("none"))))
     }
 
     /// Starts an auth server on the scratch copy, and compares the copy's contents before and after the start.

@@ -10,9 +10,11 @@ pub mod demo;
 #[cfg(feature = "sqlite")]
 pub mod drill;
 pub mod drop_slot;
+pub mod failover;
 pub mod forget;
 mod group;
 pub mod init;
+pub mod job;
 pub mod journal;
 pub mod local;
 pub mod objects;

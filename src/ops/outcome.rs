@@ -52,6 +52,9 @@ pub struct Verified {
     pub left_out: u64,
     /// One sentence for each kind of data that `verify` did not compare row by row.
     pub unseen: Vec<String>,
+    /// Some of the differences: `missing`, `extra` or `different`, and the key without its secret parts.
+    #[serde(skip)]
+    pub samples: Vec<(&'static str, String)>,
     /// The position of the source up to which both sides were compared.
     pub head: String,
     /// Duration of the comparison in seconds.

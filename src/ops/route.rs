@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use driftless_core::convert::{Codec, Converter};
-use driftless_core::endpoint::{PipelineOptions, Side, SinkEndpoint, SourceEndpoint, are_mirrored};
+use driftless_core::endpoint::{PipelineOptions, SinkEndpoint, SourceEndpoint, are_mirrored};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Layout, Scope, Slice, StreamId, Unseen};
 use driftless_core::sink::Sink;
@@ -14,7 +14,6 @@ use driftless_core::source::Source;
 use driftless_core::store::Store;
 use driftless_core::timing::Timing;
 use driftless_core::transform::Transform;
-use driftless_engine::clock::RealClock;
 use driftless_engine::pipeline::Mode;
 use driftless_teleport::audit::conversion::Conversion;
 use driftless_teleport::filter::rules::Profile;
@@ -23,7 +22,7 @@ use driftless_teleport::{audit, filter};
 
 use crate::config::{Config, Enabled, Lanes, Pipeline};
 use crate::ops::local::Local;
-use crate::ops::{opposite, shared};
+use crate::ops::opposite;
 use crate::registry::{codec, converter, events};
 
 /// A source of changes, and a store with the current rows of the same tables or keys. Both are unfiltered.
@@ -99,7 +98,7 @@ impl Route {
         let conversion = conversion(pipeline)?;
         let route = Self::converted(config, pipeline, source, conversion.clone())?;
         let mut route = Self { whole_source, source_as_sink, ..route };
-        if pipeline.is_audit {
+        if pipeline.is_audit() {
             route.adapt_to_audit(conversion)?;
         }
         route.sink.sink.attach_source(&route.source.followed);
@@ -196,7 +195,7 @@ impl Route {
 
     /// Returns what becomes of rows that only the destination has.
     pub fn mode(&self) -> Mode {
-        if self.pipeline.is_audit { Mode::Append } else { Mode::Mirror }
+        if self.pipeline.is_audit() { Mode::Append } else { Mode::Mirror }
     }
 
     /// Calls `announce` with the session id of each `session.upload` event in the tail, before the engine gets the
@@ -334,7 +333,7 @@ impl Route {
 /// Returns the conversion of a pipeline that copies audit events between two backends.
 fn conversion(pipeline: &Pipeline) -> Result<Option<Arc<Conversion>>> {
     let (source, sink) = (&*pipeline.src, &*pipeline.dst);
-    if !pipeline.is_audit || source.backend() == sink.backend() {
+    if !pipeline.is_audit() || source.backend() == sink.backend() {
         return Ok(None);
     }
     let retention = pipeline.dst.audit_retention();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::routing::{get, post};
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::source::{Fut, Source};
+use driftless_core::source::Source;
 use driftless_core::telemetry::waits::{of_stream, waiting};
 use driftless_engine::diff::tally::Tally;
 use driftless_engine::pipeline::{Pipeline, RepairRequest};
@@ -16,7 +16,7 @@ use driftless_engine::reason::Reason;
 use driftless_engine::status::{Phase, Shared};
 use driftless_journal::relay::{Ack, Relay};
 use futures_util::future::join_all;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::Config;
 use crate::ops::control::{Request, Server};
 use crate::ops::group::Member;
+use crate::ops::local::Local;
 use crate::ops::objects::announcements::Announcements;
 use crate::ops::objects::run::Announcer;
 use crate::ops::objects::{self, ObjectRoute};
@@ -31,7 +32,6 @@ use crate::ops::promote::mark;
 use crate::ops::route::Route;
 use crate::ops::shared::reader;
 use crate::ops::status::inspect;
-use crate::ops::view::View;
 use crate::ops::{control, halt_on, opposite, owner, pair, remote_head, wall_clock, work};
 
 /// LIMIT: while a side is unreachable, driftless logs only one failed attempt out of this many, about one a minute. An
@@ -47,6 +47,7 @@ pub(super) const REPAIR_STOPPED: &str =
 
 /// Opened pipelines, ready to run.
 pub struct Pipelines {
+    config: Arc<Config>,
     routes: Vec<Route>,
     readers: Vec<Arc<Relay>>,
     /// For each entry of `routes`: the index in `readers` of the reader that feeds it, if there is one.
@@ -63,7 +64,7 @@ impl Pipelines {
     ///
     /// # Errors
     /// Config, for the first pipeline that cannot be opened.
-    pub fn open(config: &Config, lost: &[&str]) -> Result<Self> {
+    pub fn open(config: &Arc<Config>, lost: &[&str]) -> Result<Self> {
         let mut known: BTreeMap<&str, usize> = BTreeMap::new();
         let (mut routes, mut readers, mut follows): (Vec<_>, Vec<Arc<Relay>>, Vec<_>) = Default::default();
         for pipeline in &config.pipelines {
@@ -92,7 +93,7 @@ impl Pipelines {
             statuses.push((route.status.clone(), pipeline.lag_budget));
             objects.push((route, None));
         }
-        let mut work = Self { routes, readers, follows, objects, statuses };
+        let mut work = Self { config: Arc::clone(config), routes, readers, follows, objects, statuses };
         config.names().into_iter().enumerate().for_each(|(index, name)| work.connect_announcer(index, name));
         Ok(work)
     }
@@ -134,11 +135,11 @@ impl Pipelines {
     ///
     /// # Errors
     /// The first error that ended a pipeline. It is returned once all pipelines have ended.
-    pub async fn run(mut self, config: Arc<Config>, stop: CancellationToken) -> Result<()> {
+    pub async fn run(mut self, stop: CancellationToken) -> Result<()> {
         let (objects, has_rows) = (std::mem::take(&mut self.objects), !self.routes.is_empty());
         let end_objects = CancellationToken::new();
         let rows = async {
-            let ended = self.run_rows(config, stop.clone()).await;
+            let ended = self.run_rows(stop.clone()).await;
             if !has_rows {
                 stop.cancelled().await;
             }
@@ -155,10 +156,10 @@ impl Pipelines {
         of_objects.into_iter().fold(of_rows, Result::and)
     }
 
-    async fn run_rows(self, config: Arc<Config>, stop: CancellationToken) -> Result<()> {
+    async fn run_rows(self, stop: CancellationToken) -> Result<()> {
         let mut running = JoinSet::new();
         for (index, (route, (status, _))) in self.routes.into_iter().zip(self.statuses).enumerate() {
-            let (config, stop) = (Arc::clone(&config), stop.clone());
+            let (config, stop) = (Arc::clone(&self.config), stop.clone());
             let (stream, local) = (route.stream.as_str().into(), route.local.clone());
             let work = async move {
                 let ended = Box::pin(whenever_assigned(&config, route, status.clone(), stop)).await;

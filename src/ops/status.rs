@@ -12,37 +12,16 @@ use driftless_core::model::{Checkpoint, Position, StreamRecord, WalkId};
 use driftless_engine::plan::{self, Plan};
 use driftless_engine::reason::Reason;
 use driftless_engine::status::Phase;
-use futures_util::future::join_all;
 
 use crate::config::{Config, Pipeline};
-use crate::ops::control::{self, Process, Request};
-use crate::ops::local::Local;
-use crate::ops::objects::{ObjectRoute, once};
+use crate::ops::control::{self, Process};
 use crate::ops::reasons::Reasons;
 use crate::ops::route::Route;
-use crate::ops::view::{State, View, Views, positions, was_consistent};
+use crate::ops::view::{State, View, positions, was_consistent};
 use crate::ops::{owner, promote, wall_clock};
 
 /// How often to poll the stream's record.
 const POLL: Duration = Duration::from_millis(250);
-
-/// Returns the status of every configured pipeline. If a status cannot be read, its row shows the error. The first such
-/// error is also returned.
-pub async fn status(config: &Config) -> (Views, Result<()>) {
-    let (mut pipelines, mut first_error) = (Vec::with_capacity(config.pipelines.len()), None);
-    let mut results = join_all(config.pipelines.iter().map(|pipeline| of_pipeline(config, pipeline))).await;
-    for pipeline in &config.object_pipelines {
-        results.push(async { once::status(&ObjectRoute::open(config, pipeline)?).await }.await);
-    }
-    for (name, result) in config.names().into_iter().zip(results) {
-        pipelines.push(result.unwrap_or_else(|error| {
-            let reason = Reason::Failed(error.to_string());
-            first_error.get_or_insert(error);
-            View::new(name, State::Unknown, [reason])
-        }));
-    }
-    (Views { pipelines }, first_error.map_or(Ok(()), Err))
-}
 
 pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<View> {
     let route = Route::open(config, pipeline)?;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
+use driftless_core::model;
 use driftless_core::model::time;
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::clock::RealClock;
@@ -28,18 +29,13 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const POLL: Duration = Duration::from_millis(20);
 
 /// A key in which the sides differ: its table (empty in key-value layouts), the key, and the difference.
-pub type Sample = (String, Vec<u8>, Difference);
+type Sample = (String, Vec<u8>, Difference);
 
 /// Compares both sides of a pipeline. Returns the result and at most `show` differing keys.
 ///
 /// # Errors
 /// When a side cannot be read, or the copy could not be repaired.
-pub async fn verify(
-    config: &Config,
-    pipeline: &Pipeline,
-    repair: bool,
-    show: usize,
-) -> Result<(Verified, Vec<Sample>)> {
+pub async fn verify(config: &Config, pipeline: &Pipeline, repair: bool, show: usize) -> Result<Verified> {
     let begun = Instant::now();
     let repaired = if repair { Box::pin(repair_copy(config, pipeline)).await? } else { 0 };
     // Open a new route. Some sources know their head only from their open stream, and the repair has closed its stream.
@@ -78,6 +74,7 @@ pub async fn verify(
         repaired,
         left_out: verdict.left_out,
         unseen: unseen.into_iter().map(|unseen| unseen.what).collect(),
+        samples: verdict.samples.iter().map(shown).collect(),
         head: positions(&verdict.head),
         seconds: begun.elapsed().as_secs_f64(),
     };
@@ -85,7 +82,7 @@ pub async fn verify(
     let at = time(sides.clock.wall());
     let found = format!("a comparison at {at} found that the copy differs from the source (rows: {count})");
     route.local.save_differences(&route.sides(), (count > 0).then_some(&found));
-    Ok((verified, verdict.samples))
+    Ok(verified)
 }
 
 /// Repairs the copy, and returns the number of repaired rows. If a process runs the pipeline, asks it to do the repair.
@@ -142,4 +139,34 @@ async fn repair_copy(config: &Config, pipeline: &Pipeline) -> Result<u64> {
     stop.cancel();
     running.await?;
     tally.map(|tally| tally.repaired())
+}
+
+/// Returns the kind of a difference, and its key as text with the secret parts hidden.
+fn shown((table, key, difference): &Sample) -> (&'static str, String) {
+    let what = match difference {
+        Difference::Missing => "missing",
+        Difference::Different => "different",
+        Difference::Extra => "extra",
+    };
+    // The name of a sequence is not secret.
+    let shown = match table.strip_prefix('!') {
+        Some(table) => format!("{table} {}", String::from_utf8_lossy(key)),
+        None => model::shown(table, key),
+    };
+    (what, shown)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn differing_key_is_shown_without_its_token() {
+        let sample = (String::new(), b"/tokens/planted-token".to_vec(), Difference::Missing);
+        let (what, shown) = shown(&sample);
+        assert_eq!(what, "missing");
+        assert!(!shown.contains("planted-token") && shown.starts_with("/tokens/…"), "{shown}");
+        let node = (String::new(), b"/nodes/default/abc".to_vec(), Difference::Extra);
+        assert!(super::shown(&node).1.starts_with("/nodes/default/…"));
+    }
 }

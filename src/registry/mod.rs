@@ -1,18 +1,18 @@
-//! The backends of this build, and the converters between them. No other code of the program names a backend's crate.
+//! The backends of this build, and the converters between them.
 
 #[cfg(all(test, feature = "dynamodb", feature = "etcd", feature = "postgresql", feature = "sqlite"))]
 mod tests;
 
 use std::sync::Arc;
 
-use driftless_core::convert::{Bodies, Codec, Converter, Events, Largest};
+use driftless_core::convert::{Codec, Converter, Events, Largest};
 use driftless_core::endpoint::{Registration, Settings};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Backend, Layout};
+use driftless_core::model::Layout;
 use driftless_teleport::items::Items;
 
 /// The backends of this build, in the order in which messages name them.
-pub(crate) const ALL: &[Registration] = &[
+const ALL: &[Registration] = &[
     #[cfg(feature = "sqlite")]
     driftless_sqlite::REGISTRATION,
     #[cfg(feature = "postgresql")]
@@ -24,6 +24,34 @@ pub(crate) const ALL: &[Registration] = &[
     #[cfg(feature = "kafka")]
     driftless_kafka::REGISTRATION,
 ];
+
+/// The backends that a configuration file can name with `type`. The default has those of this build.
+#[derive(Clone)]
+pub struct Registry(Vec<&'static Registration>);
+
+impl Default for Registry {
+    fn default() -> Self {
+        Self(ALL.iter().collect())
+    }
+}
+
+impl Registry {
+    /// Adds a backend. It replaces one of the same name.
+    #[must_use]
+    pub fn with(mut self, backend: &'static Registration) -> Self {
+        self.0.retain(|known| known.backend != backend.backend);
+        self.0.push(backend);
+        self
+    }
+
+    pub(crate) fn find(&self, kind: &str) -> Option<&'static Registration> {
+        self.0.iter().copied().find(|one| one.backend.0 == kind || one.aliases.contains(&kind))
+    }
+
+    pub(crate) fn names(&self) -> Vec<&'static str> {
+        self.0.iter().map(|one| one.backend.0).collect()
+    }
+}
 
 /// Whether this build has every backend.
 pub(crate) const HAS_ALL_BACKENDS: bool =

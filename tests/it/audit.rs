@@ -3,9 +3,9 @@
 use std::sync::{Arc, Mutex};
 
 use driftless::config::{self, Config};
-use driftless::ops::route::Route;
 use driftless_core::pool::Pool;
 use driftless_core::yaml::Process;
+use driftless_teleport::audit::source::EventTransform;
 use driftless_testkit::audit::Kind::{Dynamodb, Postgresql};
 use driftless_testkit::audit::{APP, Kind, Log, NIL, event, events, item};
 use driftless_testkit::program::Site;
@@ -157,9 +157,12 @@ fn uploads_in_the_tail_are_announced_before_their_batch() {
         let config = parse(&format!("{yaml}state_dir: {}", folder.path().display())).unwrap();
         let announced = Arc::new(Mutex::new(Vec::new()));
         runtime.block_on(async {
-            let (mut route, all) = (Route::open(&config, &config.pipelines[0]).unwrap(), Arc::clone(&announced));
-            route.announce_to(Arc::new(move |sid| all.lock().unwrap().push(Value::from(sid))));
-            let source = route.source.source;
+            let (pipeline, all) = (&config.pipelines[0], Arc::clone(&announced));
+            let transform = EventTransform::new(pipeline.src.registration().events.unwrap()().unwrap(), None);
+            transform.announce_to(Arc::new(move |sid| all.lock().unwrap().push(Value::from(sid))));
+            let mut opened = config.open_source(pipeline).unwrap();
+            opened.transform(&(transform as _));
+            let source = opened.source;
             let (pin, pool) = (source.pin().await.unwrap(), Pool::new(4, 1 << 20));
             let mut upload = event(9);
             upload["event"] = "session.upload".into();

@@ -24,6 +24,7 @@ mod gone;
 mod init;
 mod journal;
 mod kafka;
+mod library;
 mod live;
 mod objects;
 mod postgres;

@@ -54,7 +54,12 @@ impl ObjectRoute {
     /// # Errors
     /// Config, if this build cannot open a side.
     pub fn open(config: &Config, pipeline: &ObjectPipeline) -> Result<Self> {
-        let (local, status) = (Local::new(&config.state_dir, &pipeline.name), Shared::new(&pipeline.name));
+        Self::open_with(config, pipeline, Shared::new(&pipeline.name))
+    }
+
+    /// Like [`ObjectRoute::open`], for a pipeline that reports to `status`.
+    pub fn open_with(config: &Config, pipeline: &ObjectPipeline, status: Shared) -> Result<Self> {
+        let local = Local::new(&config.state_dir, &pipeline.name);
         let (layout, counted) = (pipeline.src.layout, (pipeline.name.clone(), status.clone()));
         let copier = Arc::new(Copier {
             layout,

@@ -18,7 +18,7 @@ use crate::ops::objects::{ObjectRoute, check, difference};
 use crate::ops::outcome::{Copied, Verified};
 use crate::ops::promote::{self, Receipt, Source};
 use crate::ops::view::{State, View, positions};
-use crate::ops::{owner, status, wall_clock};
+use crate::ops::{owner, wall_clock};
 
 /// LIMIT: how long `verify` waits for a running pipeline to append the newest lines of a log file.
 const LOG_LAG: Duration = Duration::from_secs(5);
@@ -68,11 +68,7 @@ pub async fn copy(route: &ObjectRoute) -> Result<Copied> {
 ///
 /// # Errors
 /// If a side cannot be read.
-pub async fn verify(
-    route: &ObjectRoute,
-    repair: bool,
-    contents: bool,
-) -> Result<(Verified, Vec<(&'static str, String)>)> {
+pub async fn verify(route: &ObjectRoute, repair: bool, contents: bool) -> Result<Verified> {
     let (begun, mut tally, mut repaired) = (Instant::now(), Tally::default(), Tally::default());
     let live = matches!(control::status(&route.local, route.timing.limits.status).await?, Process::Answers(_));
     check::refuse_sides(route).await?;
@@ -107,7 +103,10 @@ pub async fn verify(
         ..Verified::default()
     };
     let different = tally.different.names.into_iter().map(|name| ("different", name));
-    Ok((verified, different.chain(tally.missing.names.into_iter().map(|name| ("missing", name))).collect()))
+    Ok(Verified {
+        samples: different.chain(tally.missing.names.into_iter().map(|name| ("missing", name))).collect(),
+        ..verified
+    })
 }
 
 async fn compare(route: &ObjectRoute, contents: bool, tally: &mut Tally) -> Result<()> {
@@ -174,7 +173,7 @@ pub async fn probe(route: &ObjectRoute) -> Result<()> {
 /// Returns the receipt of `promote`. `answer` is the result of [`probe`]. Unless `dry_run` is set, first stops the
 /// pipeline and copies the last objects. Never fails: objects must not keep a cluster from starting. The receipt names
 /// what may be missing.
-pub async fn promote(route: &ObjectRoute, answer: Result<()>, dry_run: bool) -> Receipt {
+pub async fn promote(route: &ObjectRoute, answer: &Result<()>, dry_run: bool) -> Receipt {
     let (name, begun) = (&route.pipeline.name, Instant::now());
     let mut receipt = Receipt { pipeline: name.clone(), promoted: !dry_run, ..Receipt::default() };
     let ownership = if dry_run { None } else { Some(promote::own(&route.local, &route.timing.limits).await) };

@@ -122,10 +122,10 @@ pub async fn catch_up(config: &Config, receipts: &mut [Receipt]) -> Result<bool>
         return Ok(false);
     }
     let lost = receipts.iter().filter(|receipt| receipt.source == Source::Lost).map(|receipt| &*receipt.pipeline);
-    let work = Pipelines::open(config, &lost.collect::<Vec<_>>())?;
+    let work = Pipelines::open(&Arc::new(config.taking_over()), &lost.collect::<Vec<_>>())?;
     let statuses: Vec<_> = work.statuses().iter().map(|(status, _)| status.clone()).collect();
     let stop = CancellationToken::new();
-    let mut running = Box::pin(work.run(Arc::new(config.taking_over()), stop.clone()));
+    let mut running = Box::pin(work.run(stop.clone()));
     let all = async {
         for (pipeline, ((status, goal), receipt)) in
             config.pipelines.iter().zip(statuses.iter().zip(&goals).zip(receipts))
@@ -163,7 +163,7 @@ async fn wait_and_verify(
         return Ok(());
     }
     arrived?;
-    if pipeline.is_audit {
+    if pipeline.is_audit() {
         // A comparison of a year of events would take far longer than a failover may.
         let name = &pipeline.name;
         receipt.warnings.push(format!("`promote` skips `driftless verify -p {name}`: audit events take too long"));
@@ -174,7 +174,7 @@ async fn wait_and_verify(
             tokio::time::sleep(POLL).await;
         }
     };
-    let (verified, _) = tokio::select! {
+    let verified = tokio::select! {
         compared = Box::pin(verify::verify(config, pipeline, false, 0)) => compared?,
         () = silent => {
             return Err(Error::transient("cannot compare both sides: the source has stopped answering; try again"));

@@ -10,7 +10,6 @@
 //! Invariant: every step may be repeated. After a crash at any point, run the same command again to finish.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Instant;
 
 use driftless_core::error::{Error, Result};
@@ -205,7 +204,7 @@ fn new_receipt(config: &Config, pipeline: &Pipeline) -> Receipt {
 
 /// Adds the settings with which auth servers use the copies of their audit events and recordings.
 fn other_backends(config: &Config, receipt: &mut Receipt) {
-    let audit = config.pipelines.iter().filter(|one| one.is_audit);
+    let audit = config.pipelines.iter().filter(|one| one.is_audit());
     let events: Vec<String> = audit.filter_map(|one| one.dst.audit_uri()).collect();
     let copies = |layout| config.object_pipelines.iter().map(|one| &one.dst).filter(move |dst| dst.layout == layout);
     let recordings = copies(ObjectLayout::Recordings).next();
@@ -258,7 +257,7 @@ pub async fn promote(
     mut config: Config,
     previews: Vec<Receipt>,
     confirmed: Permissions,
-    done: &mut dyn FnMut(&Receipt) -> Result<()>,
+    done: &mut (dyn FnMut(&Receipt) -> Result<()> + Send),
 ) -> Result<()> {
     let begun = Instant::now();
     previews.iter().filter(|receipt| !receipt.promoted).try_for_each(|receipt| refuse(receipt, confirmed))?;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::failpoint;
-use driftless_core::model::{Layout, Level, Owner, StreamRecord};
+use driftless_core::model::{Level, Owner, StreamRecord};
 use futures_util::future::try_join_all;
 
 use crate::config::{Config, Pipeline};
@@ -39,7 +39,7 @@ pub async fn seal(
     receipts: Vec<Receipt>,
     has_run: bool,
     begun: Instant,
-    done: &mut dyn FnMut(&Receipt) -> Result<()>,
+    done: &mut (dyn FnMut(&Receipt) -> Result<()> + Send),
 ) -> Result<()> {
     let mut all = Vec::new();
     for (pipeline, receipt) in config.pipelines.iter().zip(receipts) {

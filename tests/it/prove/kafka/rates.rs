@@ -4,8 +4,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use driftless::config::{self, Config};
-use driftless::ops::route::Route;
-use driftless_core::model::{Batch, Changes, Checkpoint, Claim, Commit, Op, Owner, Position, StreamMark};
+use driftless_core::model::{
+    Batch, Changes, Checkpoint, Claim, Commit, Op, Owner, Position, Scope, StreamId, StreamMark,
+};
 use driftless_core::pool::Pool;
 use driftless_core::sink::Writer;
 use driftless_core::source::Source;
@@ -47,10 +48,11 @@ fn configured(src: &str, dst: &str) -> Config {
 /// Claims a new topic, and marks it as complete, so that it can be pinned.
 async fn claim(topic: &str, format: &str) -> Box<dyn Writer> {
     let capture = configured(UNUSED, &kafka::shared().yaml(topic, &format!(", format: {format}")));
-    let route = Route::open(&capture, &capture.pipelines[0]).unwrap();
-    let (stream, owner, scope) = (route.stream.clone(), Owner("rates".into()), route.scope.clone());
+    let (pipeline, owner) = (&capture.pipelines[0], Owner("rates".into()));
+    let (sink, stream) = (capture.open_sink(pipeline).unwrap().sink, StreamId::new(pipeline.name.as_str()));
+    let scope = Scope { layout: "teleport sqlite kafka".into(), extent: String::new(), lanes: 1 };
     let claim = Claim { stream, lane: 0, owner, scope, seen_epoch: None, seen_commit: None, foreign: false };
-    let (_, mut writer) = route.sink.sink.claim(&claim).await.unwrap();
+    let (_, mut writer) = sink.claim(&claim).await.unwrap();
     let upto = [(StreamMark::Settled(1).id(), Position::End)].into_iter().collect();
     writer.commit(Arc::new(Commit { number: 1, changes: Changes::default(), forget: Vec::new(), upto })).await.unwrap();
     writer
@@ -78,7 +80,7 @@ impl Filled {
         let mut writer = claim(&topic, format).await;
         let applier = configured(&kafka::shared().yaml(&topic, ""), UNUSED);
         for pipeline in &applier.pipelines {
-            let source = Route::open(&applier, pipeline).unwrap().source.source;
+            let source = applier.open_source(pipeline).unwrap().source;
             pinned.push((source.pin().await.unwrap(), source));
         }
         write(writer.as_mut(), commits).await;

@@ -1,0 +1,125 @@
+//! Adds the backend `type: memory` with public items alone, and copies a cluster into it and out again:
+//! `cargo run --example own_backend FROM TO`. `cargo test --example own_backend` runs the conformance suite.
+
+mod log;
+#[path = "../own_sink/map.rs"]
+mod map;
+
+use std::sync::{Arc, LazyLock};
+
+use driftless::{CancellationToken, Error, Registry, Replicator, Result, VerifyOptions, config, sqlite};
+use driftless_core::endpoint::{PipelineOptions, Registration, Settings, SinkEndpoint, SourceEndpoint};
+use driftless_core::model::{Backend, Layout};
+use driftless_core::yaml::Process;
+
+use crate::log::Log;
+use crate::map::Map;
+
+const MEMORY: Registration = Registration {
+    backend: Backend("memory"),
+    aliases: &[],
+    read: |keys, _| keys.finish().map(|()| Arc::new(Memory) as _),
+    // This store takes any bytes. One with an encoding of its own implements `Codec`.
+    codec: sqlite::REGISTRATION.codec,
+    raw: None,
+    events: None,
+};
+
+/// Stands for the server to which a real backend connects.
+static SERVER: LazyLock<(Arc<Map>, Arc<Log>)> = LazyLock::new(server);
+
+fn server() -> (Arc<Map>, Arc<Log>) {
+    let log = Log::new();
+    let written = log.clone();
+    (Arc::new(Map::new(move |key, body| written.append(key, body))), Arc::new(log))
+}
+
+#[derive(Debug)]
+struct Memory;
+
+impl Settings for Memory {
+    fn registration(&self) -> &'static Registration {
+        &MEMORY
+    }
+
+    fn layout(&self) -> Layout {
+        Layout::Teleport
+    }
+
+    fn equals(&self, other: &dyn Settings) -> bool {
+        other.backend() == self.backend()
+    }
+
+    fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
+        self.equals(other).then_some("memory")
+    }
+
+    fn open_source(&self, _: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
+        let (map, log) = SERVER.clone();
+        Ok(SourceEndpoint::new("memory".into(), log, map))
+    }
+
+    fn open_sink(&self, _: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
+        let (map, _) = SERVER.clone();
+        Ok(SinkEndpoint::new("memory".into(), Arc::<Map>::clone(&map), map))
+    }
+}
+
+/// Returns whether both copies equal their sources.
+async fn copy_through_memory(from: &str, to: &str) -> Result<bool> {
+    let yaml = format!(
+        "pipelines:
+          - {{ name: into, src: {{ type: sqlite, path: {from:?} }}, dst: {{ type: memory }} }}
+          - {{ name: out, src: {{ type: memory }}, dst: {{ type: sqlite, path: {to:?} }} }}"
+    );
+    let mut config = config::parse_with(&Registry::default().with(&MEMORY), "the example", &yaml, &Process)?;
+    config.state_dir = format!("{to}-state").into();
+    let replicator = Replicator::new(config)?;
+    replicator.copy(&CancellationToken::new()).await?;
+    Ok(replicator.verify(VerifyOptions::default()).await?.iter().all(|verified| verified.equal))
+}
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    let [_, from, to] = &std::env::args().collect::<Vec<_>>()[..] else {
+        return Err(Error::config("name two folders"));
+    };
+    println!("equal: {}", copy_through_memory(from, to).await?);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use driftless_testkit::conformance::{Rig, Write, stream};
+    use driftless_testkit::teleport::{SqliteDb, assert_same, items, now_us};
+
+    use super::*;
+
+    async fn rig() -> Rig {
+        let ((store, source), (sink, _)) = (server(), server());
+        let written = Arc::clone(&store);
+        let write =
+            move |all: &[Write]| all.iter().for_each(|(key, body)| written.0.lock().write(key, body.as_deref()));
+        Rig {
+            source,
+            store,
+            sink_store: Arc::<Map>::clone(&sink),
+            sink,
+            stream: stream(),
+            write: Box::new(write),
+            held: <[u8]>::to_vec,
+            guard: Box::new(()),
+        }
+    }
+
+    driftless_testkit::conformance!(rig);
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_cluster_passes_through_unchanged() {
+        let folder = tempfile::tempdir().unwrap();
+        let [from, to] = ["from", "to"].map(|name| folder.path().join(name).display().to_string());
+        let source = SqliteDb::create(&from, &items(50));
+        assert!(copy_through_memory(&from, &to).await.unwrap());
+        assert_same(&source.dump(now_us()), &SqliteDb::at(&to).dump(now_us()));
+    }
+}

@@ -1,0 +1,118 @@
+//! One pipeline, whether it copies rows or objects.
+
+use driftless_core::error::{Error, Result};
+use driftless_core::telemetry::waits::of_stream;
+use driftless_engine::status::Shared;
+use tokio_util::sync::CancellationToken;
+
+use crate::config::{Config, ObjectPipeline, Pipeline};
+use crate::ops::objects::{ObjectRoute, once};
+use crate::ops::outcome::{CheckResult, Copied, Verified};
+use crate::ops::view::View;
+use crate::ops::{check, copy, status, verify};
+
+/// How to compare both sides.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct VerifyOptions {
+    /// Whether to correct the copy first.
+    pub repair: bool,
+    /// Whether to compare all bytes of objects, and not only their names and sizes.
+    pub contents: bool,
+    /// The largest number of differing keys to return.
+    pub samples: usize,
+}
+
+/// One pipeline of a [`crate::Replicator`]. A pipeline that reads a topic has one job for each partition.
+pub struct Job<'c> {
+    config: &'c Config,
+    kind: Kind<'c>,
+    pub(crate) status: Shared,
+}
+
+#[derive(Clone, Copy)]
+enum Kind<'c> {
+    Rows(&'c Pipeline),
+    Objects(&'c ObjectPipeline),
+}
+
+impl<'c> Kind<'c> {
+    fn name(self) -> &'c str {
+        match self {
+            Self::Rows(pipeline) => &pipeline.name,
+            Self::Objects(pipeline) => &pipeline.name,
+        }
+    }
+}
+
+impl<'c> Job<'c> {
+    pub(crate) fn all(config: &'c Config) -> Vec<Self> {
+        let kinds = config.pipelines.iter().map(Kind::Rows).chain(config.object_pipelines.iter().map(Kind::Objects));
+        kinds.map(|kind| Self { config, kind, status: Shared::new(kind.name()) }).collect()
+    }
+
+    /// Returns the pipeline's name.
+    pub fn name(&self) -> &'c str {
+        self.kind.name()
+    }
+
+    /// Looks for problems on both sides. Changes nothing.
+    pub async fn check(&self) -> Vec<CheckResult> {
+        match self.kind {
+            Kind::Rows(pipeline) => Box::pin(check::check_pipeline(self.config, pipeline)).await,
+            Kind::Objects(pipeline) => check::check_objects(self.config, pipeline).await,
+        }
+    }
+
+    /// Copies the source once, as it is now.
+    ///
+    /// # Errors
+    /// The error that ended the copy. Transient, if `stop` was cancelled first; the next call continues the copy.
+    pub async fn copy(&self, stop: &CancellationToken) -> Result<Copied> {
+        let copied = match self.kind {
+            Kind::Rows(pipeline) => {
+                Box::pin(copy::copy(self.config, pipeline, self.status.clone(), stop.clone())).await?
+            }
+            Kind::Objects(pipeline) => {
+                stop.run_until_cancelled(Box::pin(once::copy(&self.open(pipeline)?))).await.transpose()?
+            }
+        };
+        let what = "stopped before the copy was complete; run `clone` again to continue";
+        copied.ok_or_else(|| Error::transient(format!("cannot copy {}: {what}", self.name())))
+    }
+
+    /// Returns how far [`Job::copy`] is. Asks no server.
+    pub fn progress(&self) -> View {
+        View::from(&self.status.get())
+    }
+
+    /// Compares both sides, even while they change.
+    ///
+    /// # Errors
+    /// If a side cannot be read, or the copy cannot be repaired. Differences are not an error.
+    pub async fn verify(&self, options: VerifyOptions) -> Result<Verified> {
+        let VerifyOptions { repair, contents, samples } = options;
+        let mut verified = match self.kind {
+            Kind::Rows(pipeline) => {
+                of_stream(self.name().into(), Box::pin(verify::verify(self.config, pipeline, repair, samples))).await?
+            }
+            Kind::Objects(pipeline) => Box::pin(once::verify(&self.open(pipeline)?, repair, contents)).await?,
+        };
+        verified.samples.truncate(samples);
+        Ok(verified)
+    }
+
+    /// Asks the process that runs the pipeline for its status, or else the destination.
+    ///
+    /// # Errors
+    /// If neither answers.
+    pub async fn status(&self) -> Result<View> {
+        match self.kind {
+            Kind::Rows(pipeline) => Box::pin(status::of_pipeline(self.config, pipeline)).await,
+            Kind::Objects(pipeline) => once::status(&self.open(pipeline)?).await,
+        }
+    }
+
+    fn open(&self, pipeline: &ObjectPipeline) -> Result<ObjectRoute> {
+        ObjectRoute::open_with(self.config, pipeline, self.status.clone())
+    }
+}

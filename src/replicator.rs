@@ -1,0 +1,107 @@
+//! The front of the library.
+
+use std::sync::Arc;
+
+use driftless_core::error::Result;
+use driftless_core::model::Slice;
+use futures_util::future::join_all;
+use tokio_util::sync::CancellationToken;
+
+use crate::config::Config;
+use crate::ops::check;
+use crate::ops::failover::Failover;
+use crate::ops::job::{Job, VerifyOptions};
+use crate::ops::outcome::{CheckResult, Copied, Verified};
+use crate::ops::run::Pipelines;
+use crate::ops::view::View;
+
+/// Checks, copies, runs, verifies and promotes the pipelines of a [`Config`]. Cheap to clone.
+///
+/// It needs tokio's multi-threaded runtime. It prints nothing and serves no port: logs go to `tracing`, and metrics to
+/// `metrics`. An error's [`crate::Fault`] says how to react.
+#[derive(Clone, Debug)]
+pub struct Replicator {
+    config: Arc<Config>,
+}
+
+impl Replicator {
+    /// Takes a configuration. Connects to nothing.
+    ///
+    /// # Errors
+    /// Config, if the configuration contradicts itself.
+    pub fn new(mut config: Config) -> Result<Self> {
+        config.check()?;
+        Ok(Self { config: Arc::new(config) })
+    }
+
+    /// Returns the configuration.
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
+    /// Returns the pipelines, to work on them one by one.
+    pub fn jobs(&self) -> Vec<Job<'_>> {
+        Job::all(&self.config)
+    }
+
+    /// Looks for everything that would keep a pipeline from running. Changes nothing.
+    pub async fn check(&self) -> Vec<CheckResult> {
+        let (jobs, mut all) = (self.jobs(), Vec::new());
+        let pipelines: Vec<_> = jobs.chunk_by(|one, next| Slice::are_siblings(one.name(), next.name())).collect();
+        for slices in pipelines {
+            all.extend(check::merged(join_all(slices.iter().map(Job::check)).await));
+        }
+        all
+    }
+
+    /// Copies each source once, one after the other.
+    ///
+    /// # Errors
+    /// The first of [`Job::copy`].
+    pub async fn copy(&self, stop: &CancellationToken) -> Result<Vec<Copied>> {
+        let mut all = Vec::new();
+        for job in self.jobs() {
+            all.push(job.copy(stop).await?);
+        }
+        Ok(all)
+    }
+
+    /// Copies each source and follows its changes, until `stop` is cancelled. Then finishes the writes in progress.
+    /// Outages are retried, and a pipeline that fails stops only itself.
+    ///
+    /// # Errors
+    /// The first error that ended a pipeline, once all have ended. Transient, if a promotion has stopped one.
+    pub async fn run(&self, stop: &CancellationToken) -> Result<()> {
+        Box::pin(self.open()?.run(stop.clone())).await
+    }
+
+    /// Returns the status of each of [`Replicator::jobs`], whichever process runs it.
+    pub async fn status(&self) -> Vec<Result<View>> {
+        join_all(self.jobs().iter().map(Job::status)).await
+    }
+
+    /// Compares both sides of each pipeline.
+    ///
+    /// # Errors
+    /// The first of [`Job::verify`].
+    pub async fn verify(&self, options: VerifyOptions) -> Result<Vec<Verified>> {
+        let mut all = Vec::new();
+        for job in self.jobs() {
+            all.push(job.verify(options).await?);
+        }
+        Ok(all)
+    }
+
+    /// Finds out what a promotion of all destinations would do. [`Failover::promote`] then does it.
+    ///
+    /// # Errors
+    /// If a destination does not answer. Config, if a cluster would get two live stores, or if a side is a topic.
+    pub async fn prepare_failover(&self) -> Result<Failover> {
+        Box::pin(Failover::prepare(&self.config)).await
+    }
+
+    /// Opens all pipelines, ready to run.
+    pub(crate) fn open(&self) -> Result<Pipelines> {
+        Pipelines::open(&self.config, &[])
+    }
+}

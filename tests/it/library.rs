@@ -1,0 +1,103 @@
+//! driftless inside another program: the `Replicator`, and the examples.
+
+use std::path::Path;
+use std::process::{Child, Command};
+use std::sync::Arc;
+
+use driftless::config::Lanes;
+use driftless::{
+    CancellationToken, Config, Fault, Level, Permissions, Pipeline, Replicator, State, VerifyOptions, sqlite,
+};
+use driftless_testkit::teleport::{SqliteDb, assert_same, items, now_us};
+use driftless_testkit::timing::timing;
+use driftless_testkit::until::until;
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::promote::cluster_items;
+
+fn config(folder: &Path) -> Config {
+    let [src, dst] = ["src", "dst"].map(|name| Arc::new(sqlite::Options::new(folder.join(name))));
+    let mut config = Config::new([Pipeline::new("cluster", src, dst)]);
+    (config.state_dir, config.timing) = (folder.join("state"), timing());
+    config
+}
+
+#[test]
+fn a_program_checks_copies_runs_verifies_and_promotes() {
+    let (folder, runtime) = (tempfile::tempdir().unwrap(), tokio::runtime::Runtime::new().unwrap());
+    let source = SqliteDb::create(folder.path().join("src"), &[items(5), cluster_items()].concat());
+    let (replicator, stop) = (Replicator::new(config(folder.path())).unwrap(), CancellationToken::new());
+    let state = || runtime.block_on(replicator.status()).remove(0).unwrap().state;
+    assert!(runtime.block_on(replicator.check()).iter().all(|finding| finding.severity != Level::Error));
+    runtime.block_on(replicator.copy(&stop)).unwrap();
+    source.delete("/apps/foo");
+    assert_eq!(runtime.block_on(replicator.verify(VerifyOptions::default())).unwrap()[0].extra, 1);
+
+    let follower = replicator.clone();
+    let running = runtime.spawn(async move { follower.run(&stop).await });
+    until("the replica follows", || state() == State::Following);
+    let last = source.dump(now_us());
+    std::fs::remove_dir_all(folder.path().join("src")).unwrap();
+    let promote = |source_lost| {
+        let confirmed = Permissions { source_lost, ..Permissions::default() };
+        runtime.block_on(async { replicator.prepare_failover().await?.promote(confirmed, |_| Ok(())).await })
+    };
+    assert_eq!(promote(false).unwrap_err().fault(), Fault::Config);
+    promote(true).unwrap();
+    assert_eq!((runtime.block_on(running).unwrap().unwrap_err().fault(), state()), (Fault::Transient, State::Promoted));
+    assert_same(&last, &SqliteDb::at(folder.path().join("dst")).dump(now_us()));
+}
+
+#[test]
+fn values_are_checked_like_a_file() {
+    let refusal = |change: fn(&mut Pipeline)| {
+        let mut config = config(Path::new("/nowhere"));
+        change(&mut config.pipelines[0]);
+        Replicator::new(config).unwrap_err().to_string()
+    };
+    assert!(refusal(|one| one.name = "../up".into()).contains("`name` must begin with a letter"));
+    assert!(refusal(|one| one.dst = Arc::clone(&one.src)).contains("are the same SQLite file"));
+    assert!(refusal(|one| one.lanes = Lanes::Fixed(0)).contains("`lanes` must be from 1"));
+}
+
+/// An example that runs in a folder, and prints into its file `out`.
+struct Example(Child);
+
+impl Example {
+    fn start(name: &str, folder: &Path) -> Self {
+        let mut command =
+            Command::new(Path::new(env!("CARGO_BIN_EXE_driftless")).with_file_name("examples").join(name));
+        command.args(["src", "dst"]).current_dir(folder).stdout(std::fs::File::create(folder.join("out")).unwrap());
+        Self(command.spawn().expect("`cargo test` builds the examples, unless it is given `--test`"))
+    }
+}
+
+impl Drop for Example {
+    fn drop(&mut self) {
+        drop(self.0.kill().and_then(|()| self.0.wait()));
+    }
+}
+
+#[test]
+fn the_first_example_replicates_until_it_is_interrupted() {
+    let folder = tempfile::tempdir().unwrap();
+    let (source, sink) =
+        (SqliteDb::create(folder.path().join("src"), &items(5)), SqliteDb::at(folder.path().join("dst")));
+    let mut example = Example::start("replicate", folder.path());
+    until("the replica is complete", || folder.path().join("driftless-state/cluster/complete").exists());
+    source.delete("/apps/foo");
+    until("the change arrives", || source.dump(now_us()) == sink.dump(now_us()));
+    kill_process(Pid::from_child(&example.0), Signal::INT).unwrap();
+    assert!(example.0.wait().unwrap().success());
+}
+
+#[test]
+fn the_own_sink_receives_rows_and_changes() {
+    let folder = tempfile::tempdir().unwrap();
+    let source = SqliteDb::create(folder.path().join("src"), &items(5));
+    let _example = Example::start("own_sink", folder.path());
+    let printed = |what| std::fs::read_to_string(folder.path().join("out")).unwrap().contains(what);
+    until("the rows arrive", || printed("put /apps/"));
+    source.delete("/apps/foo");
+    until("the change arrives", || printed("delete /apps/"));
+}
