@@ -45,7 +45,7 @@ fn main() {
     println!("PROVE 5.1 etcd: fsync of this disk takes {:.2} ms (median)", fsync_ms());
     let start = |name: &str| Etcd::start(name, Release::New, &Setup { durable: true, ..Setup::default() });
     let servers = Servers { source: start("bench-source"), sink: start("bench-sink") };
-    if "first copy".contains(&only) {
+    if "initial snapshot".contains(&only) {
         first_copy(&servers, keys, repeat);
     }
     if "burst".contains(&only) {
@@ -173,10 +173,10 @@ fn first_copy(servers: &Servers, keys: u64, repeat: u64) {
         servers.settle(&to);
     }
     println!(
-        "PROVE 5.1 first copy: driftless has all keys there after {:.2} s (median), before its sweep",
+        "PROVE 5.1 initial snapshot: driftless has all keys there after {:.2} s (median), before its sweep",
         median(&there)
     );
-    table("first copy", keys, &times);
+    table("initial snapshot", keys, &times);
 }
 
 fn burst(servers: &Servers, count: u64, repeat: u64) {

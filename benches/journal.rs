@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use driftless_core::convert::Converter;
 use driftless_core::error::Error;
-use driftless_core::model::{Batch, Checkpoint, Op, Owner, PartitionId, Position, Scope, Steps, StreamId, Table};
+use driftless_core::model::{Batch, Checkpoint, Op, Owner, PartitionId, PipelineId, Position, Scope, Steps, Table};
 use driftless_core::pool::Pool;
 use driftless_core::sink::Limits;
 use driftless_core::source::{Fut, Source, Tail};
@@ -472,7 +472,7 @@ async fn engine(span: Span, total: u64) -> Duration {
     let converter: Arc<dyn Converter> = Arc::from(memory::converter());
     let pipeline = Pipeline {
         settings: Settings {
-            stream: StreamId::new("bench"),
+            stream: PipelineId::new("bench"),
             owner: Owner("bench".into()),
             scope: Scope { layout: "memory".into(), extent: String::new(), lanes: 1 },
             memory: 256 * MIB,

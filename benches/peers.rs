@@ -136,7 +136,7 @@ fn main() {
     for work in works.iter().filter(|work| work.name.contains(&only)) {
         drain(&servers, work, repeat);
     }
-    if "first copy".contains(&only) {
+    if "initial snapshot".contains(&only) {
         first_copy(&servers, rows, repeat);
     }
 }
@@ -362,6 +362,6 @@ fn first_copy(servers: &Servers, rows: u64, repeat: u64) {
         assert_eq!(servers.source.psql(&source, sum), servers.sink.psql(&database, sum));
         servers.sink.psql("postgres", &format!("drop database {database}"));
     }
-    table("first copy", rows, &results);
+    table("initial snapshot", rows, &results);
     servers.source.psql("postgres", &format!("drop database {source}"));
 }

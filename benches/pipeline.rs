@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::convert::Converter;
-use driftless_core::model::{Owner, Scope, StreamId};
+use driftless_core::model::{Owner, PipelineId, Scope};
 use driftless_core::sink::{Limits, Sink as _};
 use driftless_core::source::Source;
 use driftless_core::timing::Timing;
@@ -68,7 +68,7 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
     let converter: Arc<dyn Converter> = Arc::from(memory::converter());
     let pipeline = Pipeline {
         settings: Settings {
-            stream: StreamId::new("bench"),
+            stream: PipelineId::new("bench"),
             owner: Owner("bench".into()),
             scope: Scope { layout: "memory".into(), extent: String::new(), lanes },
             memory: 64 << 20,
@@ -95,7 +95,7 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
     let (cpu, begun) = (cpu_seconds(), Instant::now());
     let watch = async {
         let head = source_head.head().await.unwrap();
-        let name = StreamId::new("bench");
+        let name = PipelineId::new("bench");
         while !sink.inspect(&name).await.unwrap().is_some_and(|record| record.frontier().covers(&head)) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }

@@ -13,101 +13,101 @@ tests:
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99 0 1x49 0 0 1x99' }
       - { series: 'up{job="driftless",instance="b"}', values: '1x249' }
-      - series: 'driftless_ready{job="driftless",instance="a",stream="s"}'
+      - series: 'driftless_ready{job="driftless",instance="a",pipeline="s"}'
         values: '1x49 0 1x48 stale 1x49 stale stale 0 1x98'
-      - { series: 'driftless_ready{job="driftless",instance="b",stream="s"}', values: '0x249' }
-      - { series: 'driftless_consistent{job="driftless",instance="a",stream="s"}', values: '1x249' }
-      - { series: 'driftless_consistent{job="driftless",instance="b",stream="s"}', values: '0x249' }
-      - { series: 'driftless_lag_seconds{job="driftless",instance="a",stream="s"}', values: '0x49 90 0x199' }
-      - { series: 'driftless_lag_seconds{job="driftless",instance="b",stream="s"}', values: '0x249' }
-      - { series: 'driftless_state{job="driftless",instance="a",stream="s",state="standby"}', values: '0x249' }
-      - { series: 'driftless_state{job="driftless",instance="b",stream="s",state="standby"}', values: '1x249' }
-      - { series: 'driftless_epoch{job="driftless",instance="a",stream="s"}', values: '1x149 stale stale 2x98' }
+      - { series: 'driftless_ready{job="driftless",instance="b",pipeline="s"}', values: '0x249' }
+      - { series: 'driftless_consistent{job="driftless",instance="a",pipeline="s"}', values: '1x249' }
+      - { series: 'driftless_consistent{job="driftless",instance="b",pipeline="s"}', values: '0x249' }
+      - { series: 'driftless_lag_seconds{job="driftless",instance="a",pipeline="s"}', values: '0x49 90 0x199' }
+      - { series: 'driftless_lag_seconds{job="driftless",instance="b",pipeline="s"}', values: '0x249' }
+      - { series: 'driftless_state{job="driftless",instance="a",pipeline="s",state="standby"}', values: '0x249' }
+      - { series: 'driftless_state{job="driftless",instance="b",pipeline="s",state="standby"}', values: '1x249' }
+      - { series: 'driftless_epoch{job="driftless",instance="a",pipeline="s"}', values: '1x149 stale stale 2x98' }
     promql_expr_test:
       - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1d]))
         eval_time: 240m
 
-  - name: CopyBehind fires when the destination or the source is away, and not during a first copy
+  - name: CopyBehind fires when the destination or the source is away, and not during an initial snapshot
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
-      - { series: 'driftless_ready{job="driftless",instance="a",stream="away"}', values: '1x10 0x89' }
-      - { series: 'driftless_consistent{job="driftless",instance="a",stream="away"}', values: '1x99' }
-      - { series: 'driftless_lag_seconds{job="driftless",instance="a",stream="away"}', values: '0x10 40+60x88' }
-      - { series: 'driftless_ready{job="driftless",instance="a",stream="silent"}', values: '1x10 0x89' }
-      - { series: 'driftless_consistent{job="driftless",instance="a",stream="silent"}', values: '1x10 0x89' }
-      - { series: 'driftless_lag_seconds{job="driftless",instance="a",stream="silent"}', values: '0x10 40+60x88' }
-      - { series: 'driftless_ready{job="driftless",instance="a",stream="first"}', values: '0x99' }
-      - { series: 'driftless_consistent{job="driftless",instance="a",stream="first"}', values: '0x99' }
-      - { series: 'driftless_lag_seconds{job="driftless",instance="a",stream="first"}', values: '0+60x99' }
-      - { series: 'driftless_walk_rows{job="driftless",instance="a",stream="first"}', values: '0+1000x99' }
+      - { series: 'driftless_ready{job="driftless",instance="a",pipeline="away"}', values: '1x10 0x89' }
+      - { series: 'driftless_consistent{job="driftless",instance="a",pipeline="away"}', values: '1x99' }
+      - { series: 'driftless_lag_seconds{job="driftless",instance="a",pipeline="away"}', values: '0x10 40+60x88' }
+      - { series: 'driftless_ready{job="driftless",instance="a",pipeline="silent"}', values: '1x10 0x89' }
+      - { series: 'driftless_consistent{job="driftless",instance="a",pipeline="silent"}', values: '1x10 0x89' }
+      - { series: 'driftless_lag_seconds{job="driftless",instance="a",pipeline="silent"}', values: '0x10 40+60x88' }
+      - { series: 'driftless_ready{job="driftless",instance="a",pipeline="first"}', values: '0x99' }
+      - { series: 'driftless_consistent{job="driftless",instance="a",pipeline="first"}', values: '0x99' }
+      - { series: 'driftless_lag_seconds{job="driftless",instance="a",pipeline="first"}', values: '0+60x99' }
+      - { series: 'driftless_walk_rows{job="driftless",instance="a",pipeline="first"}', values: '0+1000x99' }
     promql_expr_test:
-      - expr: count by (alertname, stream) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+      - expr: count by (alertname, pipeline) (count_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 13m
-      - expr: count by (alertname, stream) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+      - expr: count by (alertname, pipeline) (count_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 99m
         exp_samples:
-          - { labels: '{alertname="CopyBehind", stream="away"}', value: 1 }
-          - { labels: '{alertname="CopyBehind", stream="silent"}', value: 1 }
+          - { labels: '{alertname="CopyBehind", pipeline="away"}', value: 1 }
+          - { labels: '{alertname="CopyBehind", pipeline="silent"}', value: 1 }
 
   - name: CopyIncomplete fires for a pipeline that stopped, has no answer from its source, or copies nothing any more
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
-      - { series: 'driftless_ready{job="driftless",instance="a",stream="stopped"}', values: '1x9 0x89' }
-      - { series: 'driftless_state{job="driftless",instance="a",stream="stopped",state="standby"}', values: '0x99' }
-      - { series: 'driftless_ready{job="driftless",instance="a",stream="unknown"}', values: '1x9 0x9 stale 0x79' }
-      - { series: 'driftless_consistent{job="driftless",instance="a",stream="unknown"}', values: '1x9 0x9 stale 0x79' }
-      - { series: 'driftless_lag_seconds{job="driftless",instance="a",stream="unknown"}', values: '0x9 NaN+0x89' }
-      - { series: 'driftless_ready{job="driftless",instance="a",stream="stuck"}', values: '0x99' }
-      - { series: 'driftless_consistent{job="driftless",instance="a",stream="stuck"}', values: '0x99' }
-      - { series: 'driftless_lag_seconds{job="driftless",instance="a",stream="stuck"}', values: '0x99' }
-      - { series: 'driftless_walk_rows{job="driftless",instance="a",stream="stuck"}', values: '0+1000x49 50000x49' }
-      - { series: 'driftless_ready{job="driftless",instance="a",stream="standby"}', values: '0x99' }
-      - { series: 'driftless_state{job="driftless",instance="a",stream="standby",state="standby"}', values: '1x99' }
+      - { series: 'driftless_ready{job="driftless",instance="a",pipeline="stopped"}', values: '1x9 0x89' }
+      - { series: 'driftless_state{job="driftless",instance="a",pipeline="stopped",state="standby"}', values: '0x99' }
+      - { series: 'driftless_ready{job="driftless",instance="a",pipeline="unknown"}', values: '1x9 0x9 stale 0x79' }
+      - { series: 'driftless_consistent{job="driftless",instance="a",pipeline="unknown"}', values: '1x9 0x9 stale 0x79' }
+      - { series: 'driftless_lag_seconds{job="driftless",instance="a",pipeline="unknown"}', values: '0x9 NaN+0x89' }
+      - { series: 'driftless_ready{job="driftless",instance="a",pipeline="stuck"}', values: '0x99' }
+      - { series: 'driftless_consistent{job="driftless",instance="a",pipeline="stuck"}', values: '0x99' }
+      - { series: 'driftless_lag_seconds{job="driftless",instance="a",pipeline="stuck"}', values: '0x99' }
+      - { series: 'driftless_walk_rows{job="driftless",instance="a",pipeline="stuck"}', values: '0+1000x49 50000x49' }
+      - { series: 'driftless_ready{job="driftless",instance="a",pipeline="standby"}', values: '0x99' }
+      - { series: 'driftless_state{job="driftless",instance="a",pipeline="standby",state="standby"}', values: '1x99' }
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 13m
-      - expr: count by (alertname, stream) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing"})
         eval_time: 15m
         exp_samples:
-          - { labels: '{alertname="CopyIncomplete", stream="stopped"}', value: 1 }
-          - { labels: '{alertname="CopyIncomplete", stream="unknown"}', value: 1 }
-      - expr: count by (alertname, stream) (ALERTS{alertstate="firing"})
+          - { labels: '{alertname="CopyIncomplete", pipeline="stopped"}', value: 1 }
+          - { labels: '{alertname="CopyIncomplete", pipeline="unknown"}', value: 1 }
+      - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing"})
         eval_time: 60m
         exp_samples:
-          - { labels: '{alertname="CopyIncomplete", stream="stopped"}', value: 1 }
-          - { labels: '{alertname="CopyIncomplete", stream="unknown"}', value: 1 }
-          - { labels: '{alertname="CopyIncomplete", stream="stuck"}', value: 1 }
+          - { labels: '{alertname="CopyIncomplete", pipeline="stopped"}', value: 1 }
+          - { labels: '{alertname="CopyIncomplete", pipeline="unknown"}', value: 1 }
+          - { labels: '{alertname="CopyIncomplete", pipeline="stuck"}', value: 1 }
 
-  - name: CopyNotReady fires for a copy that is a little late, and for one that lacks tables or leases
+  - name: CopyNotReady fires for a replica that is a little late, and for one that lacks tables or leases
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
-      - { series: 'driftless_ready{job="driftless",instance="a",stream="late"}', values: '0x99' }
-      - { series: 'driftless_consistent{job="driftless",instance="a",stream="late"}', values: '1x99' }
-      - { series: 'driftless_lag_seconds{job="driftless",instance="a",stream="late"}', values: '20x99' }
-      - { series: 'driftless_unreplicated_tables{job="driftless",instance="a",stream="tables"}', values: '1x99' }
-      - { series: 'driftless_unreplicated_tables{job="driftless",instance="a",stream="new"}', values: '1x19 0x79' }
-      - { series: 'driftless_leases_overdue{job="driftless",instance="a",stream="leases"}', values: '7x99' }
-      - { series: 'driftless_leases_overdue{job="driftless",instance="a",stream="in-time"}', values: '0x99' }
+      - { series: 'driftless_ready{job="driftless",instance="a",pipeline="late"}', values: '0x99' }
+      - { series: 'driftless_consistent{job="driftless",instance="a",pipeline="late"}', values: '1x99' }
+      - { series: 'driftless_lag_seconds{job="driftless",instance="a",pipeline="late"}', values: '20x99' }
+      - { series: 'driftless_unreplicated_tables{job="driftless",instance="a",pipeline="tables"}', values: '1x99' }
+      - { series: 'driftless_unreplicated_tables{job="driftless",instance="a",pipeline="new"}', values: '1x19 0x79' }
+      - { series: 'driftless_leases_overdue{job="driftless",instance="a",pipeline="leases"}', values: '7x99' }
+      - { series: 'driftless_leases_overdue{job="driftless",instance="a",pipeline="in-time"}', values: '0x99' }
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 29m
-      - expr: count by (alertname, stream) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+      - expr: count by (alertname, pipeline) (count_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 60m
         exp_samples:
-          - { labels: '{alertname="CopyNotReady", stream="late"}', value: 1 }
-          - { labels: '{alertname="CopyNotReady", stream="tables"}', value: 1 }
-          - { labels: '{alertname="CopyNotReady", stream="leases"}', value: 1 }
+          - { labels: '{alertname="CopyNotReady", pipeline="late"}', value: 1 }
+          - { labels: '{alertname="CopyNotReady", pipeline="tables"}', value: 1 }
+          - { labels: '{alertname="CopyNotReady", pipeline="leases"}', value: 1 }
 
   - name: CopyNotFollowed fires for a process that ended or keeps crashing
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="dead"}', values: '1x9 0x89' }
-      - { series: 'driftless_ready{job="driftless",instance="dead",stream="s"}', values: '1x9 stale' }
+      - { series: 'driftless_ready{job="driftless",instance="dead",pipeline="s"}', values: '1x9 stale' }
       - { series: 'up{job="driftless",instance="crashing"}', values: '1x9 0 0 0 1 0 0 0 1 0 0 0 1 0 0 0 1 0 0 0' }
-      - { series: 'driftless_ready{job="driftless",instance="crashing",stream="t"}', values: '1x9 stale' }
+      - { series: 'driftless_ready{job="driftless",instance="crashing",pipeline="t"}', values: '1x9 stale' }
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 13m
@@ -121,14 +121,14 @@ tests:
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="owner"}', values: '1x9 0x189' }
-      - { series: 'driftless_ready{job="driftless",instance="owner",stream="s"}', values: '1x9 stale' }
-      - { series: 'driftless_state{job="driftless",instance="owner",stream="s",state="standby"}', values: '0x9 stale' }
+      - { series: 'driftless_ready{job="driftless",instance="owner",pipeline="s"}', values: '1x9 stale' }
+      - { series: 'driftless_state{job="driftless",instance="owner",pipeline="s",state="standby"}', values: '0x9 stale' }
       - { series: 'up{job="driftless",instance="heir"}', values: '1x199' }
-      - { series: 'driftless_ready{job="driftless",instance="heir",stream="s"}', values: '0x10 1x188' }
-      - { series: 'driftless_state{job="driftless",instance="heir",stream="s",state="standby"}', values: '1x10 0x188' }
+      - { series: 'driftless_ready{job="driftless",instance="heir",pipeline="s"}', values: '0x10 1x188' }
+      - { series: 'driftless_state{job="driftless",instance="heir",pipeline="s",state="standby"}', values: '1x10 0x188' }
       - { series: 'up{job="driftless",instance="standby"}', values: '1x9 0x189' }
-      - { series: 'driftless_ready{job="driftless",instance="standby",stream="t"}', values: '0x9 stale' }
-      - series: 'driftless_state{job="driftless",instance="standby",stream="t",state="standby"}'
+      - { series: 'driftless_ready{job="driftless",instance="standby",pipeline="t"}', values: '0x9 stale' }
+      - series: 'driftless_state{job="driftless",instance="standby",pipeline="t",state="standby"}'
         values: '1x9 stale'
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
@@ -150,78 +150,78 @@ tests:
         eval_time: 10m
         exp_samples: [{ labels: '{alertname="DriftlessNotScraped"}', value: 1 }]
 
-  - name: GapAhead fires if the slot or the journal soon loses what the copy lacks, and not for a full journal
+  - name: GapAhead fires if the slot or the journal soon loses what the replica lacks, and not for a full journal
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
-      - series: 'driftless_source_wal_status{job="driftless",instance="a",stream="slot",status="reserved"}'
+      - series: 'driftless_source_wal_status{job="driftless",instance="a",pipeline="slot",status="reserved"}'
         values: '1x9 0x89'
-      - series: 'driftless_source_wal_status{job="driftless",instance="a",stream="slot",status="unreserved"}'
+      - series: 'driftless_source_wal_status{job="driftless",instance="a",pipeline="slot",status="unreserved"}'
         values: '0x9 1x89'
       # 40 GB, of which one is written each minute from the tenth minute on.
-      - series: 'driftless_source_safe_bytes{job="driftless",instance="a",stream="writes"}'
+      - series: 'driftless_source_safe_bytes{job="driftless",instance="a",pipeline="writes"}'
         values: '40e9x9 39e9-1e9x29'
-      - { series: 'driftless_source_safe_bytes{job="driftless",instance="a",stream="steady"}', values: '40e9x99' }
-      - { series: 'driftless_source_safe_bytes{job="driftless",instance="a",stream="no-limit"}', values: 'NaN+0x99' }
-      - { series: 'driftless_lag_seconds{job="driftless",instance="a",stream="slot"}', values: '0x99' }
+      - { series: 'driftless_source_safe_bytes{job="driftless",instance="a",pipeline="steady"}', values: '40e9x99' }
+      - { series: 'driftless_source_safe_bytes{job="driftless",instance="a",pipeline="no-limit"}', values: 'NaN+0x99' }
+      - { series: 'driftless_lag_seconds{job="driftless",instance="a",pipeline="slot"}', values: '0x99' }
       - { series: 'up{job="driftless",instance="growing"}', values: '1x99' }
-      - { series: 'driftless_lag_seconds{job="driftless",instance="growing",stream="j"}', values: '0x9 60+60x89' }
+      - { series: 'driftless_lag_seconds{job="driftless",instance="growing",pipeline="j"}', values: '0x9 60+60x89' }
       - series: 'driftless_journal_bytes{job="driftless",instance="growing",journal="j"}'
         values: '20e9x9 20e9+1e9x30'
       - { series: 'up{job="driftless",instance="full"}', values: '1x99' }
-      - { series: 'driftless_lag_seconds{job="driftless",instance="full",stream="k"}', values: '0x99' }
+      - { series: 'driftless_lag_seconds{job="driftless",instance="full",pipeline="k"}', values: '0x99' }
       - { series: 'driftless_journal_bytes{job="driftless",instance="full",journal="k"}', values: '55e9x99' }
       - { series: 'up{job="driftless",instance="first"}', values: '1x99' }
-      - { series: 'driftless_lag_seconds{job="driftless",instance="first",stream="l"}', values: '0+60x99' }
-      - { series: 'driftless_walk_rows{job="driftless",instance="first",stream="l"}', values: '0+1000x99' }
+      - { series: 'driftless_lag_seconds{job="driftless",instance="first",pipeline="l"}', values: '0+60x99' }
+      - { series: 'driftless_walk_rows{job="driftless",instance="first",pipeline="l"}', values: '0+1000x99' }
       - { series: 'driftless_journal_bytes{job="driftless",instance="first",journal="l"}', values: '0+1e9x99' }
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 12m
-      - expr: count by (alertname, stream) (ALERTS{alertstate="firing",alertname!="CopyBehind"})
+      - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing",alertname!="CopyBehind"})
         eval_time: 35m
         exp_samples:
-          - { labels: '{alertname="GapAhead", stream="slot"}', value: 1 }
-          - { labels: '{alertname="GapAhead", stream="writes"}', value: 1 }
-          - { labels: '{alertname="GapAhead", stream="j"}', value: 1 }
+          - { labels: '{alertname="GapAhead", pipeline="slot"}', value: 1 }
+          - { labels: '{alertname="GapAhead", pipeline="writes"}', value: 1 }
+          - { labels: '{alertname="GapAhead", pipeline="j"}', value: 1 }
 
   - name: SourceKeepsWal fires above 10 GiB, and not for a short peak
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
-      - { series: 'driftless_source_retained_bytes{job="driftless",instance="a",stream="much"}', values: '11e9x99' }
-      - series: 'driftless_source_retained_bytes{job="driftless",instance="a",stream="peak"}'
+      - { series: 'driftless_source_retained_bytes{job="driftless",instance="a",pipeline="much"}', values: '11e9x99' }
+      - series: 'driftless_source_retained_bytes{job="driftless",instance="a",pipeline="peak"}'
         values: '1e9x9 11e9x9 1e9x79'
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 14m
-      - expr: count by (alertname, stream) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+      - expr: count by (alertname, pipeline) (count_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 60m
-        exp_samples: [{ labels: '{alertname="SourceKeepsWal", stream="much"}', value: 1 }]
+        exp_samples: [{ labels: '{alertname="SourceKeepsWal", pipeline="much"}', value: 1 }]
 
   - name: CopyHadGap fires, also for a gap before the first scrape, and not for a restart
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
-      - { series: 'driftless_gaps_total{job="driftless",instance="a",stream="gap"}', values: '0x49 1x49' }
-      - { series: 'driftless_gaps_total{job="driftless",instance="a",stream="at-start"}', values: '_x50 1x49' }
-      - { series: 'driftless_gaps_total{job="driftless",instance="a",stream="restart"}', values: '0x49 stale 0x48' }
+      - { series: 'driftless_gaps_total{job="driftless",instance="a",pipeline="gap"}', values: '0x49 1x49' }
+      - { series: 'driftless_gaps_total{job="driftless",instance="a",pipeline="at-start"}', values: '_x50 1x49' }
+      - { series: 'driftless_gaps_total{job="driftless",instance="a",pipeline="restart"}', values: '0x49 stale 0x48' }
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 49m
-      - expr: count by (alertname, stream) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing"})
         eval_time: 55m
         exp_samples:
-          - { labels: '{alertname="CopyHadGap", stream="gap"}', value: 1 }
-          - { labels: '{alertname="CopyHadGap", stream="at-start"}', value: 1 }
+          - { labels: '{alertname="CopyHadGap", pipeline="gap"}', value: 1 }
+          - { labels: '{alertname="CopyHadGap", pipeline="at-start"}', value: 1 }
 
   - name: ItemsTooLarge fires for the first such item and for later ones, and not for what a filter leaves out
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x899' }
-      - series: 'driftless_left_out_total{job="driftless",instance="a",stream="s",why="too_large"}'
+      - series: 'driftless_left_out_total{job="driftless",instance="a",pipeline="s",why="too_large"}'
         values: '_x50 1x749 2x99'
-      - series: 'driftless_left_out_total{job="driftless",instance="a",stream="s",why="prefix"}'
+      - series: 'driftless_left_out_total{job="driftless",instance="a",pipeline="s",why="prefix"}'
         values: '_x50 1+1x849'
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
@@ -254,15 +254,15 @@ tests:
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
-      - { series: 'driftless_epoch{job="driftless",instance="a",stream="contested"}', values: '1+3x99' }
-      - { series: 'driftless_ready{job="driftless",instance="a",stream="contested"}', values: '1 0 1 1 0 1 0 0 1 1x90' }
-      - { series: 'driftless_consistent{job="driftless",instance="a",stream="contested"}', values: '1x99' }
-      - { series: 'driftless_epoch{job="driftless",instance="a",stream="away"}', values: '1x9 2+12x9 121x79' }
-      - { series: 'driftless_ready{job="driftless",instance="a",stream="away"}', values: '1x9 0x9 1x79' }
-      - { series: 'driftless_consistent{job="driftless",instance="a",stream="away"}', values: '1x99' }
+      - { series: 'driftless_epoch{job="driftless",instance="a",pipeline="contested"}', values: '1+3x99' }
+      - { series: 'driftless_ready{job="driftless",instance="a",pipeline="contested"}', values: '1 0 1 1 0 1 0 0 1 1x90' }
+      - { series: 'driftless_consistent{job="driftless",instance="a",pipeline="contested"}', values: '1x99' }
+      - { series: 'driftless_epoch{job="driftless",instance="a",pipeline="away"}', values: '1x9 2+12x9 121x79' }
+      - { series: 'driftless_ready{job="driftless",instance="a",pipeline="away"}', values: '1x9 0x9 1x79' }
+      - { series: 'driftless_consistent{job="driftless",instance="a",pipeline="away"}', values: '1x99' }
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 29m
-      - expr: count by (alertname, stream) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+      - expr: count by (alertname, pipeline) (count_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 60m
-        exp_samples: [{ labels: '{alertname="PipelineRestartsOften", stream="contested"}', value: 1 }]
+        exp_samples: [{ labels: '{alertname="PipelineRestartsOften", pipeline="contested"}', value: 1 }]

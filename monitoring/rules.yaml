@@ -4,12 +4,12 @@
 # Three terms appear in several rules:
 #   [2m] and longer ranges              keep an alert going when a scrape fails
 #   driftless_state{state="standby"}    leaves out a standby, which is never ready
-#   increase(driftless_walk_rows[5m])   is above 0 while a first copy or a resync makes progress, which may take hours
+#   increase(driftless_walk_rows[5m])   is above 0 while an initial snapshot or a resync makes progress, which may take hours
 
 groups:
   - name: driftless
     rules:
-      # A copy that is not ready for long is in one of the first three alerts. To allow more or less than 60 seconds,
+      # A replica that is not ready for long is in one of the first three alerts. To allow more or less than 60 seconds,
       # change all of them.
       - alert: CopyBehind
         expr: >
@@ -18,10 +18,10 @@ groups:
         for: 2m
         labels: { severity: page }
         annotations:
-          summary: Copy {{ $labels.stream }} is {{ $value | humanizeDuration }} behind
+          summary: Replica {{ $labels.pipeline }} is {{ $value | humanizeDuration }} behind
           description: >-
             If the source failed now, you would lose the changes of this time. Run `driftless status`, which says what
-            the copy waits for; if the source's region is gone, fail over.
+            the replica waits for; if the source's region is gone, fail over.
           document: docs/troubleshooting.md, docs/failover.md
 
       # A pipeline that has never reached both sides has no `driftless_consistent`. An unknown lag is NaN, which is not
@@ -36,7 +36,7 @@ groups:
         for: 3m
         labels: { severity: page }
         annotations:
-          summary: Copy {{ $labels.stream }} is incomplete, and makes no progress
+          summary: Replica {{ $labels.pipeline }} is incomplete, and makes no progress
           description: >-
             The pipeline has stopped, or cannot reach the source or the destination. Run `driftless status` on
             {{ $labels.instance }}, which names the reason.
@@ -50,9 +50,9 @@ groups:
         for: 30m
         labels: { severity: ticket }
         annotations:
-          summary: Copy {{ $labels.stream }} has not been ready for half an hour
+          summary: Replica {{ $labels.pipeline }} has not been ready for half an hour
           description: >-
-            The copy is a little late, or something at the source keeps it from being exact. Run `driftless status` and
+            The replica is a little late, or something at the source keeps it from being exact. Run `driftless status` and
             `driftless check`, which say what to change.
           document: docs/monitoring.md#health-checks
 
@@ -63,16 +63,16 @@ groups:
           last_over_time(driftless_ready[1d])
           and on (job, instance) avg_over_time(up{job="driftless"}[5m]) < 0.5
           unless ignoring (state) last_over_time(driftless_state{state="standby"}[1d]) == 1
-          unless on (job, stream) (
+          unless on (job, pipeline) (
             max_over_time(driftless_state{state="standby"}[1d]) == 1 and driftless_state{state="standby"} == 0
           )
         for: 2m
         labels: { severity: page }
         annotations:
-          summary: No process keeps copy {{ $labels.stream }} up to date
+          summary: No process keeps replica {{ $labels.pipeline }} up to date
           description: >-
             driftless on {{ $labels.instance }} does not answer, and no standby has taken over. Start it, unless you
-            have promoted the copy; if it ends again, the last line of its log says why.
+            have promoted the replica; if it ends again, the last line of its log says why.
           document: docs/troubleshooting.md#exit-codes
 
       - alert: DriftlessNotScraped
@@ -82,7 +82,7 @@ groups:
         annotations:
           summary: Prometheus does not scrape driftless
           description: >-
-            Prometheus has no target in the job `driftless`, so it cannot tell whether a copy is healthy. Check that
+            Prometheus has no target in the job `driftless`, so it cannot tell whether a replica is healthy. Check that
             driftless runs, and that `scrape_configs` in prometheus.yml has this job.
           document: docs/monitoring.md#alerts
 
@@ -93,11 +93,11 @@ groups:
         annotations:
           summary: driftless on {{ $labels.instance }} does not answer
           description: >-
-            Even if another process keeps the copy up to date, no standby is left for the next failure. Start driftless
+            Even if another process keeps the replica up to date, no standby is left for the next failure. Start driftless
             again.
           document: docs/troubleshooting.md#exit-codes
 
-      # Replace the 50 GiB by `max_bytes` of your journal. A full journal is normal while the copy is up to date.
+      # Replace the 50 GiB by `max_bytes` of your journal. A full journal is normal while the replica is up to date.
       - alert: GapAhead
         expr: >
           max without (status) (driftless_source_wal_status{status=~"unreserved|lost"}) == 1
@@ -108,9 +108,9 @@ groups:
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: Copy {{ $labels.stream }} will have a gap within an hour
+          summary: Replica {{ $labels.pipeline }} will have a gap within an hour
           description: >-
-            The source or the journal will soon remove changes that the copy lacks. Bring the destination back, or raise
+            The source or the journal will soon remove changes that the replica lacks. Bring the destination back, or raise
             `max_slot_wal_keep_size` of the source or `max_bytes` of the journal.
           document: docs/postgresql.md#the-sources-disk-fills-with-wal, docs/journal.md#when-the-disk-is-full
 
@@ -120,9 +120,9 @@ groups:
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: The source keeps {{ $value | humanize1024 }}B of WAL for copy {{ $labels.stream }}
+          summary: The source keeps {{ $value | humanize1024 }}B of WAL for replica {{ $labels.pipeline }}
           description: >-
-            At `max_retained` driftless drops the slot, and the copy has a gap. If the log of driftless names an old
+            At `max_retained` driftless drops the slot, and the replica has a gap. If the log of driftless names an old
             transaction at the source, end it; otherwise find out why the destination is slow.
           document: docs/postgresql.md#the-sources-disk-fills-with-wal
 
@@ -134,9 +134,9 @@ groups:
           or (driftless_gaps_total > 0 unless driftless_gaps_total offset 10m)
         labels: { severity: ticket }
         annotations:
-          summary: Copy {{ $labels.stream }} had a gap
+          summary: Replica {{ $labels.pipeline }} had a gap
           description: >-
-            The source no longer had changes that the copy needed. driftless corrects the copy by itself; find the
+            The source no longer had changes that the replica needed. driftless corrects the replica by itself; find the
             reason in its log, so that this does not happen again.
           document: docs/troubleshooting.md#a-gap-was-opened
 
@@ -147,7 +147,7 @@ groups:
           or (driftless_left_out_total{why="too_large"} > 0 unless driftless_left_out_total offset 12h)
         labels: { severity: ticket }
         annotations:
-          summary: Copy {{ $labels.stream }} lacks items that are too large for the destination
+          summary: Replica {{ $labels.pipeline }} lacks items that are too large for the destination
           description: >-
             If you fail over, these items are missing. Run `driftless check`, which names them.
           document: docs/guarantees.md#what-a-destination-cannot-hold
@@ -164,14 +164,14 @@ groups:
             last snapshots failed.
           document: docs/journal.md#snapshots
 
-      # Each start of a pipeline raises the epoch. It also rises while a side does not answer, but then the copy is not
+      # Each start of a pipeline raises the epoch. It also rises while a side does not answer, but then the replica is not
       # ready.
       - alert: PipelineRestartsOften
         expr: changes(driftless_epoch[10m]) > 3 and max_over_time(driftless_ready[10m]) == 1
         for: 30m
         labels: { severity: ticket }
         annotations:
-          summary: Pipeline {{ $labels.stream }} restarts every few minutes
+          summary: Pipeline {{ $labels.pipeline }} restarts every few minutes
           description: >-
             Two processes take the pipeline from each other, or one process fails again and again. The log of driftless
             on {{ $labels.instance }} says which.

@@ -61,9 +61,9 @@ Priority: optional
 Installed-Size: $(du -sk "$root" | cut -f 1)
 Depends: adduser, ca-certificates, libc6 (>= ${glibc#GLIBC_}), libgcc-s1, libssl3, zlib1g
 Description: continuous replica of a Teleport cluster's backend
- driftless keeps a second copy of a Teleport cluster's backend, or of any
+ driftless keeps a replica of a Teleport cluster's backend, or of any
  DynamoDB table, etcd keys or PostgreSQL tables, in another region or another
- database. If the first region is lost, one command makes the copy the cluster.
+ database. If the first region is lost, one command makes the replica the cluster.
 END
 dpkg-deb --build --root-owner-group "$root" "$dist" >/dev/null
 rm -rf "$root"

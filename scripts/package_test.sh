@@ -24,7 +24,7 @@ trap '[ "$?" -eq 0 ] || tail -n 20 "$log" >&2' EXIT
 step() { echo "PROVE 8.2 after $SECONDS s: $*"; }
 apt() { chroot "$root" apt-get -qq -y "$@" >>"$log" 2>&1 || fail "apt-get $* failed"; }
 driftless() { chroot "$root" driftless "$@" -c /etc/driftless/clone.yaml 2>>"$log"; }
-equal() { [[ $(driftless verify) == *"equal: $1 compared"* ]] || fail "the copy does not equal the $1 items"; }
+equal() { [[ $(driftless verify) == *"equal: $1 compared"* ]] || fail "the replica does not equal the $1 items"; }
 # Writes an item into the source, as Teleport does.
 put() {
   chroot --userspec="$user:" "$root" sqlite3 "$data/source/sqlite.db" "
@@ -34,7 +34,7 @@ put() {
     begin; insert into kv values ('$1', 1, null, '{}', ''); insert into events values
       (null, 1, strftime('%Y-%m-%d %H:%M:%f+00:00'), '$1', 1, null, '{}', ''); commit"
 }
-# Starts the service as its unit says, and waits until the copy is consistent.
+# Starts the service as its unit says, and waits until the replica is consistent.
 start() {
   chroot --userspec="$user:" "$root" "${command[@]}" >>"$log" 2>&1 &
   service=$!
@@ -43,7 +43,7 @@ start() {
     sleep 0.2
   done
 }
-stop() { kill "$service" && wait "$service" || fail "the service did not end with exit code 0"; }
+stop() { kill "$service" && wait "$service" || fail "the service did not exit with 0"; }
 # Fails if the files differ from the first call by more than the new files in $1. Ignores the data, the backups of
 # /etc/passwd, and what apt and dpkg write for themselves.
 only_new() {
@@ -84,7 +84,7 @@ chroot --userspec="$user:" "$root" mkdir "$data/source"
 put /first
 start
 equal 1
-step "ran ${command[*]} as $user: the copy is consistent"
+step "ran ${command[*]} as $user: the replica is consistent"
 
 dpkg-deb -R "$package" next
 sed -i 's/^Version: .*/&+next/' next/DEBIAN/control
@@ -96,7 +96,7 @@ stop
 put /while-stopped
 start
 equal 3
-[ "$(grep -c 'the first copy is complete' "$log")" -eq 1 ] || fail "the restart made a new copy"
+[ "$(grep -c 'the initial snapshot is complete' "$log")" -eq 1 ] || fail "the restart made a new copy"
 stop
 step "upgraded: the process went on, and a restart continued without a new copy"
 

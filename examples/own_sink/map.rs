@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::{self, CommitState, Takeover};
-use driftless_core::model::{Batch, Changes, Claim, Commit, LaneRecord, Op, Position, StreamId, StreamRecord, Table};
+use driftless_core::model::{
+    Batch, Changes, Claim, Commit, LaneRecord, Op, PipelineId, PipelineRecord, Position, Table,
+};
 use driftless_core::sink::{Limits, Sink, Writer};
 use driftless_core::source::Fut;
 use driftless_core::store::{Range, Store};
@@ -21,7 +23,7 @@ pub struct Map(pub Arc<Mutex<Data>>);
 pub struct Data {
     rows: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The record of each stream, and its [`Takeover::floor`].
-    records: BTreeMap<StreamId, (StreamRecord, u64)>,
+    records: BTreeMap<PipelineId, (PipelineRecord, u64)>,
     on_change: Box<OnChange>,
 }
 
@@ -41,7 +43,7 @@ impl Data {
             ledger::refuse_neighbours(
                 claim,
                 "the map",
-                self.records.keys().filter(|one| !one.is_mark()).map(StreamId::as_str),
+                self.records.keys().filter(|one| !one.is_mark()).map(PipelineId::as_str),
             )?;
         }
         let Takeover { epoch, divides, floor, foreign, .. } =
@@ -56,7 +58,7 @@ impl Data {
         let lane = &mut lanes[usize::from(claim.lane)];
         lane.epoch = epoch;
         let (claimed, owner, scope) = (lane.clone(), claim.owner.clone(), claim.scope.clone());
-        let record = StreamRecord { format: StreamRecord::FORMAT, owner, scope, foreign, lanes };
+        let record = PipelineRecord { format: PipelineRecord::FORMAT, owner, scope, foreign, lanes };
         self.records.insert(claim.stream.clone(), (record, floor));
         Ok(claimed)
     }
@@ -77,7 +79,7 @@ impl Sink for Map {
         Limits { changes: 10_000, bytes: 4 << 20, stage: false, in_flight: 1 }
     }
 
-    fn inspect<'a>(&'a self, stream: &'a StreamId) -> Fut<'a, Option<StreamRecord>> {
+    fn inspect<'a>(&'a self, stream: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
         Box::pin(async { Ok(self.0.lock().records.get(stream).map(|(record, _)| record.clone())) })
     }
 
@@ -89,7 +91,7 @@ impl Sink for Map {
         })
     }
 
-    fn forget<'a>(&'a self, stream: &'a StreamId, seen: &'a StreamRecord) -> Fut<'a, ()> {
+    fn forget<'a>(&'a self, stream: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
         Box::pin(async {
             let mut data = self.0.lock();
             if let Some((now, _)) = data.records.get(stream) {

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: driftless
-description: A live copy of a Teleport cluster's backend, or of DynamoDB tables, etcd keys or PostgreSQL tables
+description: A live replica of a Teleport cluster's backend, or of DynamoDB tables, etcd keys or PostgreSQL tables
 type: application
 version: 0.1.0
 appVersion: "0.1.0"

@@ -7,15 +7,14 @@ use clap::{ArgAction, ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
 /// The end of `--help`.
-const EXAMPLES: &str = "\
-Examples:
+const EXAMPLES: &str = "Examples:
   driftless init --helm-values values.yaml --to us-west-2 -o clone.yaml   write the configuration for a cluster
   driftless check  -c clone.yaml            find what would go wrong, without changing anything
   driftless clone  -c clone.yaml            make one complete copy, then exit
   driftless run    -c clone.yaml            copy, then follow every change until stopped
-  driftless status -c clone.yaml --watch    show the state and the lag of the copy
-  driftless verify -c clone.yaml --repair   compare both sides, and correct the copy
-  driftless promote -c clone.yaml           make the copy the live store of its cluster
+  driftless status -c clone.yaml --watch    show the state and the lag of the replica
+  driftless verify -c clone.yaml --repair   compare both sides, and correct the replica
+  driftless promote -c clone.yaml           make the replica the live store of its cluster
   driftless restore -c back.yaml --at 2026-04-01T12:10:30Z   write the state at that time into an empty destination
 
 A configuration of `teleport backend clone` works unchanged:
@@ -57,7 +56,7 @@ pub fn version() -> &'static str {
     &VERSION
 }
 
-/// Keeps a second copy of a Teleport cluster's backend (DynamoDB, etcd, PostgreSQL or SQLite), or of any DynamoDB
+/// Keeps a replica of a Teleport cluster's backend (DynamoDB, etcd, PostgreSQL or SQLite), or of any DynamoDB
 /// table, etcd keys or PostgreSQL tables, and never lets it drift.
 #[derive(Debug, Parser)]
 #[command(name = "driftless", version = version(), propagate_version = true)]
@@ -115,16 +114,18 @@ pub enum Command {
     /// Copy everything once, remove what the source no longer has, then exit
     #[command(after_help = "\
 Continues an interrupted `clone`. Refuses a destination that holds data which this pipeline did not write, unless the \
-configuration sets `force: true`. Also refuses a copy to which others have added items since the last `clone`. Needs \
+configuration sets `force: true`. Also refuses a replica to which others have added items since the last `clone`. Needs \
 no replication slot, publication or `wal_level = logical` at the source.\n\n\
 With --json the last line is {\"event\":\"done\",\"items\":…,\"bytes\":…,\"seconds\":…,…}.")]
     Clone(Follow),
     /// Copy if needed, then follow every change until stopped
-    #[command(after_help = "\
-On SIGTERM or Ctrl-C, driftless finishes the writes in progress and ends with exit code 0. A second signal ends it at \
-once, and the next start resumes. While another process owns the pipeline, this process stands by. It takes over when \
-the owner has shown no sign of life for ten seconds. Serves /metrics, /livez, /readyz and /status.json at `listen` \
-(127.0.0.1:9464).")]
+    #[command(
+        after_help = "On SIGTERM or Ctrl-C, driftless finishes the writes in progress and exits with 0. A second \
+                            signal ends it at once, and the next start resumes. While another process owns the \
+                            pipeline, this process stands by. It takes over when the owner has shown no sign of life \
+                            for ten seconds. Serves /metrics, /livez, /readyz and /status.json at `listen` \
+                            (127.0.0.1:9464)."
+    )]
     Run(Follow),
     /// Read every source into its journal until stopped, and touch no destination
     #[command(after_help = "\
@@ -149,29 +150,30 @@ own records from the destination.\n\n\
 With --json the last line is {\"event\":\"done\",\"name\":…,\"at\":…,\"items\":…,\"changes\":…,\"last\":…,…}.")]
     Restore(Restore),
     /// Compare both sides, also while they change; exit code 4 if they differ
-    #[command(after_help = "\
-While `run` follows the source, changes that are still in flight do not count as differences, and --repair asks \
-that process to correct the copy. If no process follows the source, \
-`verify` compares both sides as they are.")]
+    #[command(after_help = "While `run` follows the source, changes that are still in flight do not count as \
+                            differences, and --repair asks that process to correct the replica. If no process follows \
+                            the source, `verify` compares both sides as they are.")]
     Verify(Verify),
     /// Show the state and the lag of each pipeline
     Status(Status),
-    /// Fail over: make the copy the live store of its cluster, after an outage or for a planned move
+    /// Fail over: make the replica the live store of its cluster, after an outage or for a planned move
     #[command(after_help = "\
-Refuses a copy on which no auth server can start. If the source answers, first copies the last changes and compares \
+Refuses a replica on which no auth server can start. If the source answers, first copies the last changes and compares \
 both sides. If the source does not answer, says how many seconds of changes may be missing, and asks you to confirm. \
-After the promotion, driftless refuses to write to the copy, whatever the configuration says. After a crash, run the \
+After the promotion, driftless refuses to write to the replica, whatever the configuration says. After a crash, run the \
 same command again to finish.\n\n\
 Exit codes: 0 promoted (now or earlier), 1 not possible now, 2 refused: a person must act.")]
     Promote(Promote),
     /// Rehearse a failover: start an auth server on a scratch copy, and measure how long it takes
-    #[command(after_help = "\
-Copies the destination into a temporary SQLite backend in `state_dir`, and starts your own `teleport` on it. That \
-server listens only on 127.0.0.1, and cannot act on other systems, because it gets no integrations. Compares its \
-cluster name, authorities and users with those of the copy, and removes everything. Only reads the destination, so you \
-need not stop `run`. Exit code 1 if the rehearsal fails.")]
+    #[command(
+        after_help = "Copies the destination into a temporary SQLite backend in `state_dir`, and starts your own \
+                            `teleport` on it. That server listens only on 127.0.0.1, and cannot act on other systems, \
+                            because it gets no integrations. Compares its cluster name, authorities and users with \
+                            those of the replica, and removes everything. Only reads the destination, so you need not \
+                            stop `run`. Exit code 1 if the rehearsal fails."
+    )]
     Drill(Drill),
-    /// Exit with 0 only if the copy was promoted, so an auth server may start; use it in an init container
+    /// Exit with 0 only if the replica was promoted, so an auth server may start; use it in an init container
     Gate(Gate),
     /// Print the configuration that copies a promoted store back into the old one
     #[command(after_help = "\
@@ -188,11 +190,13 @@ Stop the pipeline first. If several pipelines share a journal, name each of them
     #[command(after_help = "Changes nothing anywhere. Exit code 1 if it finds an error, 0 otherwise.")]
     Check(Check),
     /// Remove the replication slot and publication of a pipeline from its PostgreSQL source
-    #[command(after_help = "\
-Use it when you give up a pipeline, so that the server stops keeping WAL. A later `run` of the pipeline finds a gap \
-and resyncs the copy. Refused while the slot is in use. Pipelines with the same source share one slot: name each of \
-them with -p. If `manage` does not let driftless remove the slot, this command prints the statement for you, and ends \
-with exit code 1.")]
+    #[command(
+        after_help = "Use it when you give up a pipeline, so that the server stops keeping WAL. A later `run` of \
+                            the pipeline finds a gap and resyncs the replica. Refused while the slot is in use. \
+                            Pipelines with the same source share one slot: name each of them with -p. If `manage` does \
+                            not let driftless remove the slot, this command prints the statement for you, and exits \
+                            with 1."
+    )]
     DropSlot(Target),
     /// Inspect a journal: its segments, readers and changes, and whether it is undamaged
     #[command(
@@ -267,7 +271,7 @@ pub struct Follow {
     /// Take the pipeline over from its current owner at once, instead of standing by
     #[arg(long)]
     pub takeover: bool,
-    /// Replace the copy even if it came from another source, if others changed it, or if the source is now empty
+    /// Replace the replica even if it came from another source, if others changed it, or if the source is now empty
     #[arg(long)]
     pub replace_copy: bool,
     /// Whether to overwrite a running cluster.
@@ -336,7 +340,7 @@ pub struct Verify {
     /// For the repair, take the pipeline over from the process that owns it
     #[arg(long, requires = "repair")]
     pub takeover: bool,
-    /// Replace the copy even if it came from another source, if others changed it, or if the source is now empty
+    /// Replace the replica even if it came from another source, if others changed it, or if the source is now empty
     #[arg(long, requires = "repair")]
     pub replace_copy: bool,
     /// Whether to overwrite a running cluster.

@@ -24,7 +24,7 @@ pub(super) async fn run(options: &Demo, printer: Printer) -> Result<Exit> {
     failed?;
     let (verdict, exit) = if verified.equal { ("is equal", Exit::Done) } else { ("DIFFERS", Exit::Different) };
     let text = format!(
-        "demo: the copy {verdict}: {} items compared after {} writes, {} of them while driftless was dead\n",
+        "demo: the replica {verdict}: {} items compared after {} writes, {} of them while driftless was dead\n",
         number(verified.compared),
         number(writes),
         number(missed)

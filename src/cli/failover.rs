@@ -54,7 +54,7 @@ fn confirm(receipts: &[Receipt], options: &Promote) -> Result<Permissions> {
     };
     let lost: String = open().filter(|receipt| receipt.source == Source::Lost).map(dry_run_text).collect();
     let question = format!(
-        "{lost}\nThe source does not answer. Make the copy your cluster now? Changes that only the source has will \
+        "{lost}\nThe source does not answer. Make the replica your cluster now? Changes that only the source has will \
          never be merged."
     );
     let source_lost = lost.is_empty() || options.source_lost || ask_yes_no("--source-lost", &question)?;
@@ -82,7 +82,7 @@ fn objects_text(receipt: &Receipt) -> String {
     };
     let source = receipt.source_error.iter().map(|error| format!("  source          does not answer: {error}\n"));
     let warnings = receipt.warnings.iter().map(|warning| format!("  WARNING         {warning}\n"));
-    format!("{pipeline}: the copy {what}\n{}", source.chain(warnings).collect::<String>())
+    format!("{pipeline}: the replica {what}\n{}", source.chain(warnings).collect::<String>())
 }
 
 /// Asks `question` at the terminal, and returns whether the answer is yes. Returns false if there is no terminal.
@@ -152,7 +152,7 @@ pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> R
             return Ok(Exit::Done);
         };
         if !options.wait {
-            let what = format!("closed: {name} is still a copy; `driftless promote` makes it the live store\n");
+            let what = format!("closed: {name} is still a replica; `driftless promote` makes it the live store\n");
             printer.event("gate", &json!({ "open": false, "pipeline": name }), &what)?;
             return Ok(Exit::Failed);
         }
@@ -169,8 +169,8 @@ pub(super) async fn reverse(config: &Config, text: Result<String>, printer: Prin
         // Until the promotion, the source is the live store. A reversed pipeline would overwrite it.
         if promote::mark::read(&Route::open(config, pipeline)?).await?.is_none() {
             return Err(Error::config(format!(
-                "cannot reverse {}: the destination is still a copy; make it the live store first, with \
-                 `driftless promote`",
+                "cannot reverse {}: the destination is still a replica; make it the live store first, with `driftless \
+                 promote`",
                 pipeline.name
             )));
         }
@@ -209,7 +209,7 @@ fn dry_run_text(receipt: &Receipt) -> String {
         None => "can be promoted".to_owned(),
         Some(why) => format!("can NOT be promoted: {why}"),
     };
-    format!("{pipeline}: the copy {verdict}\n{}", facts(receipt))
+    format!("{pipeline}: the replica {verdict}\n{}", facts(receipt))
 }
 
 fn facts(receipt: &Receipt) -> String {
@@ -221,7 +221,7 @@ fn facts(receipt: &Receipt) -> String {
         (Source::Answers, ..) if !receipt.promoted => "none: the last changes are copied first".to_owned(),
         (Source::Answers, ..) => "none".to_owned(),
         (_, Some(seconds), Some(until)) => {
-            format!("changes of the last {seconds:.0} s may be missing; the copy is complete up to {until}")
+            format!("changes of the last {seconds:.0} s may be missing; the replica is complete up to {until}")
         }
         _ => "unknown: no driftless process on this machine has followed the source".to_owned(),
     };
@@ -258,7 +258,9 @@ fn text(receipt: &Receipt) -> String {
     let what = match promoted_at {
         Some(at) => format!("is the live store since {at}. This command has changed nothing. At that time:"),
         None => {
-            format!("PROMOTED in {seconds:.1} s. The copy is the live store now, and driftless writes nothing there.")
+            format!(
+                "PROMOTED in {seconds:.1} s. The replica is the live store now, and driftless writes nothing there."
+            )
         }
     };
     let facts = facts(receipt);

@@ -120,12 +120,12 @@ fn events(before: &Status, now: &Status) -> Vec<String> {
         "Another process runs the pipeline.".to_owned(),
     );
     let is_first = !has_been_consistent(before);
-    add_if(is_first && !before.is_settled && now.is_settled, "The copy is complete.".to_owned());
-    add_if(now.gaps > before.gaps, "The copy lacked changes, so a resync began.".to_owned());
+    add_if(is_first && !before.is_settled && now.is_settled, "The replica is complete.".to_owned());
+    add_if(now.gaps > before.gaps, "The replica lacked changes, so a resync began.".to_owned());
     let is_followed = matches!(now.phase, Phase::CatchingUp | Phase::Following);
     add_if(before.phase == Phase::Gap && is_followed, "The resync has ended.".to_owned());
     let repaired = now.repaired.saturating_sub(before.repaired);
-    add_if(repaired > 0 && before.is_settled, format!("{repaired} rows of the copy were corrected."));
+    add_if(repaired > 0 && before.is_settled, format!("{repaired} rows of the replica were corrected."));
     add_if(is_silent && !was_silent, "The source has stopped answering.".to_owned());
     add_if(
         was_silent && now.silence.is_zero(),
@@ -165,9 +165,9 @@ mod tests {
         let told: Vec<&str> = history.events().map(|event| event.what.as_str()).collect();
         let expected = [
             "The source answers again, after 42 s.",
-            "3 rows of the copy were corrected.",
+            "3 rows of the replica were corrected.",
             "The source has stopped answering.",
-            "The copy is complete.",
+            "The replica is complete.",
         ];
         assert_eq!(told, expected);
     }

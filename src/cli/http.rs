@@ -258,8 +258,8 @@ mod tests {
         let views: Views = serde_json::from_str(json).unwrap();
         assert_eq!((views.pipelines[0].state, views.pipelines[0].epoch), (State::Following, 3));
         let metrics = &answers[3];
-        assert!(metrics.contains("driftless_state{stream=\"cluster-state\",state=\"following\"} 1"), "{metrics}");
-        assert!(metrics.contains("driftless_state{stream=\"cluster-state\",state=\"gap\"} 0"), "{metrics}");
+        assert!(metrics.contains("driftless_state{pipeline=\"cluster-state\",state=\"following\"} 1"), "{metrics}");
+        assert!(metrics.contains("driftless_state{pipeline=\"cluster-state\",state=\"gap\"} 0"), "{metrics}");
     }
 
     #[tokio::test]

@@ -66,7 +66,8 @@ fn headline(pipelines: &[PipelineInfo<'_>], now: Micros) -> Headline {
     }
     if let Some(PipelineInfo { status, .. }) = active.iter().find(|shown| shown.status.phase == Phase::Gap) {
         let what = format!(
-            "The copy of {} lacks changes, and driftless is correcting it. Do not fail over to it before that is done.",
+            "The replica of {} lacks changes, and driftless is correcting it. Do not fail over to it before that is \
+             done.",
             status.name
         );
         return made("bad", "Unknown", what);
@@ -74,9 +75,9 @@ fn headline(pipelines: &[PipelineInfo<'_>], now: Micros) -> Headline {
     if let Some(PipelineInfo { status, .. }) = active.iter().find(|shown| risk(&shown.status, now).is_none()) {
         let name = &status.name;
         return if status.epoch == 0 || has_been_consistent(status) {
-            made("warn", "Unknown", format!("driftless does not know yet how old the copy of {name} is."))
+            made("warn", "Unknown", format!("driftless does not know yet how old the replica of {name} is."))
         } else {
-            made("bad", "Everything", format!("The copy of {name} is not complete yet. You cannot fail over to it."))
+            made("bad", "Everything", format!("The replica of {name} is not complete yet. You cannot fail over to it."))
         };
     }
     let seconds = active.iter().filter_map(|shown| risk(&shown.status, now)).fold(0.0, f64::max);
@@ -96,7 +97,7 @@ fn without_source(status: &Status, now: Micros) -> Headline {
         Some((seconds, until)) => (span(seconds), format!("has everything up to {}", time(until))),
         None => ("Unknown".to_owned(), "is not complete".to_owned()),
     };
-    let sentence = format!("The source of {} does not answer. The copy {next}.", status.name);
+    let sentence = format!("The source of {} does not answer. The replica {next}.", status.name);
     Headline { class: "bad", number, sentence, may_promote: risk.is_some() }
 }
 
@@ -187,7 +188,7 @@ mod tests {
             (Status { silence: Duration::from_secs(600), ..fine.clone() }, None, ">1.2\u{a0}s<", "driftless promote"),
             (copying, None, ">Everything<", "not complete yet"),
             (Status { phase: Phase::Gap, ..fine.clone() }, Some("gap"), ">Unknown<", "Do not fail over to it"),
-            (Status { complete: None, ..fine.clone() }, None, ">Unknown<", "how old the copy of cluster is"),
+            (Status { complete: None, ..fine.clone() }, None, ">Unknown<", "how old the replica of cluster is"),
             (Status { phase: Phase::Standby, epoch: 0, ..fine }, None, ">Unknown<", "stands by"),
         ] {
             let page = shown(&history, status, unready);

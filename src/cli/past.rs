@@ -28,7 +28,7 @@ pub(super) async fn replay(config: Config, options: &Replay, printer: Printer) -
         for pipeline in &config.pipelines {
             let (whole, planned) = dry_run(&config, pipeline, &wanted).await?;
             let mut value = to_json(&whole)?;
-            value["sorts"] = to_json(&planned)?;
+            value["classes"] = to_json(&planned)?;
             printer.event("dry_run", &value, &dry_run_text(&whole, &planned))?;
         }
         return Ok(Exit::Done);

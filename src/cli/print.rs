@@ -110,7 +110,7 @@ fn copied_text(copied: &Copied) -> String {
     let what = match (items == written, removed) {
         (true, 0) => format!("copied {} items", number(*items)),
         _ => format!(
-            "the copy holds {} items; {} were written and {} removed",
+            "the replica holds {} items; {} were written and {} removed",
             number(*items),
             number(*written),
             number(*removed)
@@ -204,9 +204,9 @@ fn sentence(view: &View) -> String {
     match view.lag_seconds {
         Some(lag) if is_followed && lag >= 1.0 => {
             let why = if view.reasons.is_empty() { String::new() } else { format!(": {}", view.reasons) };
-            format!("the copy is {} s behind{why}", lag.trunc())
+            format!("the replica is {} s behind{why}", lag.trunc())
         }
-        Some(_) if is_followed && view.consistent && view.reasons.is_empty() => "the copy is up to date".to_owned(),
+        Some(_) if is_followed && view.consistent && view.reasons.is_empty() => "the replica is up to date".to_owned(),
         _ => view.reasons.to_string(),
     }
 }
@@ -327,8 +327,8 @@ mod tests {
     fn lag_is_described_in_words() {
         use driftless_engine::reason::Reason;
         for (state, lag, reason, said) in [
-            (State::Following, 0.0, None, "the copy is up to date"),
-            (State::CatchingUp, 3.7, Some(Reason::Failed("refused".into())), "the copy is 3 s behind: refused"),
+            (State::Following, 0.0, None, "the replica is up to date"),
+            (State::CatchingUp, 3.7, Some(Reason::Failed("refused".into())), "the replica is 3 s behind: refused"),
             (State::SourceSilent, 137.0, Some(Reason::SourceSilent(137)), "the source has not answered for 137 s"),
             (State::Stopped, 0.0, Some(Reason::NoProcess), "no process of this machine runs the pipeline"),
         ] {
@@ -344,7 +344,10 @@ mod tests {
         let copied = Copied { name: "a".into(), items: 26, written: 26, seconds: 0.24, ..Copied::default() };
         assert_eq!(copied_text(&copied), "a: copied 26 items, 0 B, in 0.2 s\n");
         let differs = Copied { written: 3, removed: 1, ..copied };
-        assert_eq!(copied_text(&differs), "a: the copy holds 26 items; 3 were written and 1 removed, 0 B, in 0.2 s\n");
+        assert_eq!(
+            copied_text(&differs),
+            "a: the replica holds 26 items; 3 were written and 1 removed, 0 B, in 0.2 s\n"
+        );
     }
 
     #[test]

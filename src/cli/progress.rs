@@ -105,7 +105,7 @@ impl Line {
                 bar.set_message(sentence);
             }
             // Without bars, log progress only during a first copy or a resync.
-            None if is_walking(status.phase) => tracing::info!(stream = status.name, "{sentence}"),
+            None if is_walking(status.phase) => tracing::info!(pipeline = status.name, "{sentence}"),
             None => self.explain(&status, now),
         }
     }
@@ -119,7 +119,7 @@ impl Line {
         let (lasted, why) = (now.saturating_duration_since(self.state.1), reasons(status));
         if !why.is_empty() && is_due(lasted, self.last_logged) {
             self.last_logged = Some(lasted);
-            tracing::info!(stream = status.name, "{state} for {}: {why}", duration(lasted));
+            tracing::info!(pipeline = status.name, "{state} for {}: {why}", duration(lasted));
         }
     }
 }

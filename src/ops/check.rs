@@ -5,7 +5,7 @@
 use driftless_core::endpoint::{Capacity, Inspect, SinkEndpoint, SourceEndpoint};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::guard::Guard as _;
-use driftless_core::model::{Finding, Level, Owner, Slice, StreamRecord};
+use driftless_core::model::{Finding, Level, Owner, PipelineRecord, Slice};
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::preflight::{self, refusals};
 use driftless_engine::status::Shared;
@@ -171,7 +171,7 @@ impl Findings {
     }
 
     /// Runs the preflight checks of `run` and `clone`, and reports each reason why they would not start.
-    async fn refusals(&mut self, route: &Route, config: &Config, record: Option<&StreamRecord>) {
+    async fn refusals(&mut self, route: &Route, config: &Config, record: Option<&PipelineRecord>) {
         let owner = owner::peek(&route.local).unwrap_or_else(|| Owner("check".into()));
 
         let pipeline = work::pipeline(route, config, owner, Shared::new(&self.name), CancellationToken::new());
@@ -200,13 +200,13 @@ impl Findings {
         if cost.too_large > 0 {
             let named = cost.named.join(", ");
             let what = format!(
-                "{} items are larger than the destination takes ({limit}), so the copy leaves them out: {named}",
+                "{} items are larger than the destination takes ({limit}), so the replica leaves them out: {named}",
                 cost.too_large
             );
             self.add("dst", Level::Warning, what, "make them smaller at the source, or name them in `exclude`");
         }
         if let Some(units) = cost.units.filter(|_| is_first) {
-            let what = format!("a first copy writes {} items and takes {units} write units", cost.items);
+            let what = format!("an initial snapshot writes {} items and takes {units} write units", cost.items);
             self.add("dst", Level::Note, what, "");
         }
     }
@@ -246,7 +246,7 @@ impl Findings {
     }
 
     /// Reports an error if a cluster runs on the destination.
-    async fn check_live_cluster(&mut self, route: &Route, record: Option<&StreamRecord>) {
+    async fn check_live_cluster(&mut self, route: &Route, record: Option<&PipelineRecord>) {
         let Some(guard) = route.guard() else { return };
         if let Err(error) = guard.before_claim(record).await
             && error.fault() == Fault::Live
@@ -268,7 +268,7 @@ impl Findings {
         self.add("dst", Level::Note, format!("{} {what}", sink.place), "");
     }
 
-    async fn check_record(&mut self, route: &Route, record: &StreamRecord) {
+    async fn check_record(&mut self, route: &Route, record: &PipelineRecord) {
         if !route.keeps_lanes && record.scope.lanes != route.scope.lanes {
             let what = format!(
                 "the pipeline has {} lanes, and `lanes` is now {}; `run` changes the number after it has written all \
@@ -279,7 +279,7 @@ impl Findings {
         }
         if record.scope.extent != route.scope.extent {
             let what = "the choice of what to copy (`tables`, `include`, `exclude`, `drop`, `replace`) has changed; \
-                        the next `run` resyncs the copy";
+                        the next `run` resyncs the replica";
             self.add("dst", Level::Warning, what, "");
         }
         // Several processes share the partitions of a topic.
@@ -293,7 +293,7 @@ impl Findings {
 
     /// Returns the stream's owner if it is still running. Ignores an owner that uses the same state directory as this
     /// process.
-    async fn live_owner(&self, route: &Route, record: &StreamRecord) -> Option<Owner> {
+    async fn live_owner(&self, route: &Route, record: &PipelineRecord) -> Option<Owner> {
         if owner::peek(&route.local).as_ref() == Some(&record.owner) {
             return None;
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use driftless_core::error::Result;
-use driftless_core::telemetry::waits::{of_stream, waiting};
+use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use driftless_engine::phase::copy_once;
 use driftless_engine::pipeline::Pipeline as Work;
 use driftless_engine::status::Shared;
@@ -40,7 +40,7 @@ pub async fn copy(
     let ownership = owner::acquire_or_fail(&route.local, &format!("copy {}", route.stream))?;
     let connect = async {
         let sides = waiting("the source and the destination to answer", route.connect());
-        of_stream(pipeline.name.as_str().into(), sides).await?;
+        of_pipeline(pipeline.name.as_str().into(), sides).await?;
         route.warn_of_unseen().await;
         pair::warn(&route, Vec::new()).await;
         Result::Ok(())
@@ -55,7 +55,7 @@ pub async fn copy(
     let Some(copied) = once(work, &route).await? else { return Ok(None) };
     if copied.kept > 0 {
         tracing::warn!(
-            stream = %route.stream,
+            pipeline = %route.stream,
             kept = copied.kept,
             "kept items that only the destination has; `prune: true` removes them"
         );

@@ -48,8 +48,8 @@ pub async fn demo(keep: Option<&Path>, say: &mut (dyn FnMut(&str) + Send)) -> Re
     let writer = Writer::start(cluster);
     say("the cluster writes all the time; starting driftless: driftless run -c clone.yaml");
     let mut running = program.start()?;
-    let view = program.until("the first copy", &mut running, |view| view.consistent).await?;
-    say(&format!("the first copy is complete: {} rows; driftless now follows the source", view.rows));
+    let view = program.until("the initial snapshot", &mut running, |view| view.consistent).await?;
+    say(&format!("the initial snapshot is complete: {} rows; driftless now follows the source", view.rows));
     for _ in 0..5 {
         tokio::time::sleep(Duration::from_millis(600)).await;
         say(&line(&program.view(&mut running).await?, writer.count()));
@@ -61,8 +61,8 @@ pub async fn demo(keep: Option<&Path>, say: &mut (dyn FnMut(&str) + Send)) -> Re
     let missed = writer.count() - before;
     say(&format!("driftless was dead for two seconds and missed {missed} writes; starting it again"));
     let mut running = program.start()?;
-    let view = program.until("the copy to catch up", &mut running, |view| view.consistent).await?;
-    say(&format!("continued from its checkpoint in the copy; {}", line(&view, writer.count())));
+    let view = program.until("the replica to catch up", &mut running, |view| view.consistent).await?;
+    say(&format!("continued from its checkpoint in the replica; {}", line(&view, writer.count())));
     for _ in 0..3 {
         tokio::time::sleep(Duration::from_millis(600)).await;
         say(&line(&program.view(&mut running).await?, writer.count()));
@@ -78,7 +78,7 @@ pub async fn demo(keep: Option<&Path>, say: &mut (dyn FnMut(&str) + Send)) -> Re
 
 fn line(view: &View, writes: u64) -> String {
     let lag = view.lag_seconds.map_or("unknown".to_owned(), |lag| format!("{lag:.2} s"));
-    format!("{}: {writes} writes at the source, {} changes in the copy, lag {lag}", view.state, view.changes)
+    format!("{}: {writes} writes at the source, {} changes in the replica, lag {lag}", view.state, view.changes)
 }
 
 fn kill(mut child: Child) -> Result<()> {

@@ -93,7 +93,9 @@ pub async fn drill(
     let begun = Instant::now();
     let refused = |why: String| Error::config(format!("cannot rehearse the failover of {}: {why}", pipeline.name));
     if pipeline.dst.layout() != Layout::Teleport {
-        return Err(refused("the pipeline copies tables, and `drill` needs the copy of a Teleport cluster".to_owned()));
+        return Err(refused(
+            "the pipeline copies tables, and `drill` needs the replica of a Teleport cluster".to_owned(),
+        ));
     }
     let version = Command::new(program.teleport).arg("version").stdin(Stdio::null()).output();
     version.map_err(|error| {
@@ -319,7 +321,7 @@ fn differences(copy: &Contents, running: &Contents) -> Vec<String> {
     let users = |contents: &Contents| contents.classes.get(Class::Users.name()).copied().unwrap_or_default();
     // Users of a single sign-on expire, so a few may be missing.
     if users(running) < users(copy) / 2 {
-        all.push(format!("the auth server has {} users, and the copy has {}", users(running), users(copy)));
+        all.push(format!("the auth server has {} users, and the replica has {}", users(running), users(copy)));
     }
     all
 }
@@ -330,7 +332,7 @@ fn created_authorities(copy: &Contents, running: &Contents) -> Option<String> {
     let kinds: Vec<&str> = new.map(|one| one.kind.as_str()).collect();
     (!kinds.is_empty()).then(|| {
         format!(
-            "the auth server created these certificate authorities, which the copy lacks: {}; that is normal if its \
+            "the auth server created these certificate authorities, which the replica lacks: {}; that is normal if its \
              version is newer than that of your cluster",
             kinds.join(", ")
         )

@@ -78,7 +78,7 @@ async fn refuse_conflicts(config: &Config) -> Result<()> {
             // If the other destination does not answer, assume that it was not promoted.
             let is_live = one.shares.contains(&other.name) && matches!(promote::mark::read(&there).await, Ok(Some(_)));
             if is_live && there.is_cluster() {
-                return refused("is another copy of the same cluster, and was promoted already");
+                return refused("is another replica of the same cluster, and was promoted already");
             }
         }
     }

@@ -69,7 +69,7 @@ impl<'a> Member<'a> {
         let (ended, _) = halt_on(revoked, halt, stream).await;
         match ended {
             Err(error) if error.fault() == Fault::Fenced => {
-                tracing::info!(stream = self.status.get().name, "another process has taken over this partition");
+                tracing::info!(pipeline = self.status.get().name, "another process has taken over this partition");
                 self.show(Phase::Standby, Reason::AssignedElsewhere);
                 drop(tokio::time::timeout(AFTER_FENCE, self.stop.cancelled()).await);
                 self.warn_of_another_group();
@@ -84,8 +84,8 @@ impl<'a> Member<'a> {
     fn warn_of_another_group(&self) {
         if *self.assignment.borrow() == Assignment::Ours && !self.stop.is_cancelled() {
             tracing::warn!(
-                stream = self.status.get().name,
-                mend = "set the same `group` in `src` of all processes that write to this destination",
+                pipeline = self.status.get().name,
+                fix = "set the same `group` in `src` of all processes that write to this destination",
                 "a process of another consumer group applies this partition, too"
             );
         }
@@ -96,7 +96,7 @@ impl<'a> Member<'a> {
     pub(super) async fn leave(self, has_failed: bool) {
         if has_failed {
             tracing::warn!(
-                stream = self.status.get().name,
+                pipeline = self.status.get().name,
                 "giving up all partitions of the topic, because one partition has failed"
             );
         }

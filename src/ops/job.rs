@@ -1,7 +1,7 @@
 //! One pipeline, whether it copies rows or objects.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::telemetry::waits::of_stream;
+use driftless_core::telemetry::waits::of_pipeline;
 use driftless_engine::status::Shared;
 use tokio_util::sync::CancellationToken;
 
@@ -93,7 +93,8 @@ impl<'c> Job<'c> {
         let VerifyOptions { repair, contents, samples } = options;
         let mut verified = match self.kind {
             Kind::Rows(pipeline) => {
-                of_stream(self.name().into(), Box::pin(verify::verify(self.config, pipeline, repair, samples))).await?
+                of_pipeline(self.name().into(), Box::pin(verify::verify(self.config, pipeline, repair, samples)))
+                    .await?
             }
             Kind::Objects(pipeline) => Box::pin(once::verify(&self.open(pipeline)?, repair, contents)).await?,
         };

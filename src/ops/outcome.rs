@@ -73,7 +73,7 @@ pub struct CheckResult {
     /// What was found, in one sentence.
     pub what: String,
     /// How to fix it: a statement to run or a key to change; empty if there is no advice.
-    #[serde(rename = "mend")]
+    #[serde(rename = "fix")]
     pub advice: String,
 }
 
@@ -98,7 +98,7 @@ pub struct Dropped {
     pub what: String,
     /// The SQL statement that an administrator must run, because the setting `manage` does not let driftless run it.
     /// Empty if there is none.
-    #[serde(rename = "mend")]
+    #[serde(rename = "fix")]
     pub advice: String,
     /// Whether the slot still exists. If so, the server still retains WAL for it.
     pub stays: bool,

@@ -10,7 +10,7 @@ use std::fs::{File, TryLockError};
 use std::io::{Read as _, Seek as _, Write as _};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Claim, LaneRecord, Owner, StreamId, StreamRecord};
+use driftless_core::model::{Claim, LaneRecord, Owner, PipelineId, PipelineRecord};
 use rustix::fs::Access;
 use rustix::io::Errno;
 use uuid::Uuid;
@@ -94,7 +94,7 @@ pub fn acquire_or_fail(local: &Local, attempt: &str) -> Result<Ownership> {
 }
 
 /// Returns one claim for each lane of `record`. With these claims, `owner` takes the stream over.
-pub(super) fn claims(stream: &StreamId, record: &StreamRecord, owner: &Owner) -> Vec<Claim> {
+pub(super) fn claims(stream: &PipelineId, record: &PipelineRecord, owner: &Owner) -> Vec<Claim> {
     let claim = |(lane, known): (u16, &LaneRecord)| {
         let (stream, owner, scope) = (stream.clone(), owner.clone(), record.scope.clone());
         Claim { stream, lane, owner, scope, seen_epoch: Some(known.epoch), seen_commit: None, foreign: record.foreign }

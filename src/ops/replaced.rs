@@ -56,7 +56,7 @@ impl Keep for Replaced {
         if file.is_none() {
             tracing::warn!(
                 file = %path.display(),
-                "saving items of the destination before the copy replaces or removes them"
+                "saving items of the destination before the replica replaces or removes them"
             );
             let mut opened = self.local.open(FILE)?;
             std::io::Seek::seek(&mut opened, std::io::SeekFrom::End(0)).map_err(failed)?;

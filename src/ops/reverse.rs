@@ -71,19 +71,19 @@ fn chosen<'c>(config: &'c Config, names: &[String]) -> Result<Vec<&'c Pipeline>>
         let one_way =
             [("profile", profile.is_some()), ("rename", !rename.is_empty()), ("replace", !replace.is_empty())];
         if let Some((key, _)) = one_way.iter().find(|(_, is_set)| *is_set) {
-            return refused(format!("`{key}` changes the copy, so it must not be copied back over the original"));
+            return refused(format!("`{key}` changes the replica, so it must not be copied back over the original"));
         }
         if !include.is_empty() || !exclude.is_empty() || drop.iter().any(|class| *class != Class::Presence) {
             return refused(
-                "`include`, `exclude` or `drop` has kept items out of the copy, so the reversed pipeline would delete \
-                 them from the old store; to accept that, remove these keys from the file and try again"
+                "`include`, `exclude` or `drop` has kept items out of the replica, so the reversed pipeline would \
+                 delete them from the old store; to accept that, remove these keys from the file and try again"
                     .to_owned(),
             );
         }
         let is_other = |name: &&String| **name != one.name && chosen.iter().any(|other| other.name == **name);
         if let Some(other) = one.shares.iter().find(is_other) {
             return refused(format!(
-                "{other} has the same source, so both copies would overwrite it; choose the promoted one with `-p`"
+                "{other} has the same source, so both replicas would overwrite it; choose the promoted one with `-p`"
             ));
         }
     }
@@ -231,10 +231,10 @@ mod tests {
         assert!(text.starts_with("pipelines:\n  - name: \"a-back\"\n"), "a PostgreSQL source has one lane: {text}");
         let text = back(&there, &["b"]).unwrap();
         assert!(text.starts_with("lanes: 4\npipelines:\n  - name: \"b-back\"\n") && !text.contains("a-back"), "{text}");
-        assert!(refused(&format!("exclude: [/a/]\n{all}"), &[]).contains("kept items out of the copy"));
+        assert!(refused(&format!("exclude: [/a/]\n{all}"), &[]).contains("kept items out of the replica"));
         for rule in ["profile: test-cluster", "rename: {from: /a/, to: /b/}"] {
             let why = refused(&format!("{rule}\n{all}"), &[]);
-            assert!(why.starts_with("cannot reverse a: `") && why.contains("changes the copy"), "{why}");
+            assert!(why.starts_with("cannot reverse a: `") && why.contains("changes the replica"), "{why}");
         }
     }
 

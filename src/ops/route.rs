@@ -8,7 +8,7 @@ use std::sync::Arc;
 use driftless_core::convert::{Codec, Converter};
 use driftless_core::endpoint::{PipelineOptions, SinkEndpoint, SourceEndpoint, are_mirrored};
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Layout, Scope, Slice, StreamId, Unseen};
+use driftless_core::model::{Layout, PipelineId, Scope, Slice, Unseen};
 use driftless_core::sink::Sink;
 use driftless_core::source::Source;
 use driftless_core::store::Store;
@@ -31,7 +31,7 @@ pub type Followed = (Arc<dyn Source>, Arc<dyn Store>);
 /// Everything that a command needs to know about one pipeline.
 pub struct Route {
     /// Stream name.
-    pub stream: StreamId,
+    pub stream: PipelineId,
     /// The pipeline's configuration.
     pub pipeline: Pipeline,
     /// The source of the changes.
@@ -154,7 +154,7 @@ impl Route {
         let largest = sink.capacity.as_ref().map(|capacity| capacity.largest.clone()).unwrap_or_default();
         Ok(Self {
             pipeline: pipeline.clone(),
-            stream: StreamId::new(pipeline.name.as_str()),
+            stream: PipelineId::new(pipeline.name.as_str()),
             converter: match conversion {
                 Some(conversion) => conversion,
                 None => converter(from.registration(), to.registration(), layout, &largest)?,
@@ -311,7 +311,7 @@ impl Route {
     /// Logs which data the copy will lack, if both sides answer.
     pub async fn warn_of_unseen(&self) {
         for unseen in self.unseen(false).await.unwrap_or_default() {
-            tracing::warn!(stream = %self.stream, mend = unseen.advice, "{}", unseen.what);
+            tracing::warn!(pipeline = %self.stream, fix = unseen.advice, "{}", unseen.what);
         }
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use axum::routing::{get, post};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::source::Source;
-use driftless_core::telemetry::waits::{of_stream, waiting};
+use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use driftless_engine::diff::tally::Tally;
 use driftless_engine::pipeline::{Pipeline, RepairRequest};
 use driftless_engine::reason::Reason;
@@ -43,7 +43,7 @@ pub(super) const PROMOTED: &str = "`driftless promote` has stopped this pipeline
 
 /// The error of a repair whose pipeline has stopped.
 pub(super) const REPAIR_STOPPED: &str =
-    "cannot repair the copy: the pipeline stopped before the repair was done; try again";
+    "cannot repair the replica: the pipeline stopped before the repair was done; try again";
 
 /// Opened pipelines, ready to run.
 pub struct Pipelines {
@@ -166,7 +166,7 @@ impl Pipelines {
                 report_end(&local, &status, &ended);
                 (index, ended)
             };
-            running.spawn(of_stream(stream, work));
+            running.spawn(of_pipeline(stream, work));
         }
         let mut follows = self.follows;
         let mut first = Ok(());
@@ -211,10 +211,10 @@ fn report_end(local: &Local, status: &Shared, ended: &Result<()>) {
 /// Runs a pipeline that copies objects.
 async fn run_objects((route, announcer): (ObjectRoute, Option<Announcer>), stop: CancellationToken) -> Result<()> {
     let name = route.pipeline.name.as_str();
-    let ended = of_stream(name.into(), objects::run::run(&route, announcer, stop)).await;
+    let ended = of_pipeline(name.into(), objects::run::run(&route, announcer, stop)).await;
     report_end(&route.local, &route.status, &ended);
     ended.map_err(|error| {
-        tracing::error!(stream = name, %error, "a pipeline has stopped");
+        tracing::error!(pipeline = name, %error, "a pipeline has stopped");
         error.about(name)
     })
 }
@@ -335,7 +335,7 @@ async fn connect(route: &mut Route, status: &Shared) -> Result<()> {
             Err(error) => return Err(error),
             Ok(()) => {
                 if tried > 0 {
-                    tracing::info!(stream = %route.stream, "the source and the destination are now reachable");
+                    tracing::info!(pipeline = %route.stream, "the source and the destination are now reachable");
                 }
                 return Ok(());
             }
@@ -343,7 +343,7 @@ async fn connect(route: &mut Route, status: &Shared) -> Result<()> {
         if tried.is_multiple_of(LOG_EVERY) {
             let stream = &route.stream;
             tracing::warn!(
-                %stream, %error,
+                pipeline = %stream, %error,
                 "the source or the destination does not answer, or refuses driftless; retrying every few seconds"
             );
         }

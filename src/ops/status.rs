@@ -8,7 +8,7 @@
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Position, StreamRecord, WalkId};
+use driftless_core::model::{Checkpoint, PipelineRecord, Position, WalkId};
 use driftless_engine::plan::{self, Plan};
 use driftless_engine::reason::Reason;
 use driftless_engine::status::Phase;
@@ -83,7 +83,7 @@ pub(super) async fn is_running(route: &Route) -> Result<bool> {
 
 /// The destination's record of the stream, if it has one, and when it was read.
 pub(super) struct Seen {
-    pub(super) record: Option<StreamRecord>,
+    pub(super) record: Option<PipelineRecord>,
     at: Instant,
 }
 
@@ -112,16 +112,16 @@ impl Seen {
 }
 
 /// Reads the destination's record of the stream, or returns `None` if there is none.
-pub(super) async fn inspect(route: &Route) -> Result<Option<StreamRecord>> {
+pub(super) async fn inspect(route: &Route) -> Result<Option<PipelineRecord>> {
     route.sink.sink.inspect(&route.stream).await
 }
 
-fn next_step(record: &StreamRecord, extent: &str) -> Plan {
+fn next_step(record: &PipelineRecord, extent: &str) -> Plan {
     let lanes: Vec<Checkpoint> = record.lanes.iter().map(|lane| lane.checkpoint.clone()).collect();
     plan::plan(&lanes, extent, false, record.foreign)
 }
 
-fn remote_state(record: &StreamRecord, extent: &str, covered: bool) -> State {
+fn remote_state(record: &PipelineRecord, extent: &str, covered: bool) -> State {
     match next_step(record, extent) {
         Plan::Follow if covered => State::Following,
         Plan::Follow => State::CatchingUp,
@@ -131,14 +131,14 @@ fn remote_state(record: &StreamRecord, extent: &str, covered: bool) -> State {
 }
 
 /// Whether `clone` has finished this copy, and no process has followed the source since.
-pub(super) fn is_copied_once(record: &StreamRecord) -> bool {
+pub(super) fn is_copied_once(record: &PipelineRecord) -> bool {
     let frontier = record.frontier();
     *frontier.get(&WalkId::Clone(plan::newest_clone(std::slice::from_ref(&frontier))).id()) == Position::End
 }
 
 /// Returns the status that the destination's record and the source's head show, without a running process. Pure.
-fn from_records(name: &str, extent: &str, record: Option<&StreamRecord>, head: Option<&Checkpoint>) -> View {
-    let frontier = record.map(StreamRecord::frontier).unwrap_or_default();
+fn from_records(name: &str, extent: &str, record: Option<&PipelineRecord>, head: Option<&Checkpoint>) -> View {
+    let frontier = record.map(PipelineRecord::frontier).unwrap_or_default();
     let whole = record.is_some_and(|record| next_step(record, extent) == Plan::Follow);
     let covered = whole && head.is_some_and(|head| !head.is_empty() && frontier.covers(head));
     let was_consistent = covered || was_consistent(&frontier);
@@ -166,12 +166,12 @@ mod tests {
 
     use super::*;
 
-    fn record(marks: &[(&str, Position)]) -> StreamRecord {
+    fn record(marks: &[(&str, Position)]) -> PipelineRecord {
         let mut checkpoint: Checkpoint =
             marks.iter().map(|(name, position)| (PartitionId::new(*name), position.clone())).collect();
         checkpoint.advance(&plan::scope("all"), &Position::End);
-        StreamRecord {
-            format: StreamRecord::FORMAT,
+        PipelineRecord {
+            format: PipelineRecord::FORMAT,
             owner: Owner("us".into()),
             scope: Scope { layout: String::new(), extent: "all".into(), lanes: 1 },
             foreign: false,
@@ -185,7 +185,7 @@ mod tests {
         let marks = |snapshot: Position, at: &str| {
             record(&[("!snapshot/1", snapshot), ("!loaded", Position::End), ("p", Position::at(at))])
         };
-        let view = |record: Option<&StreamRecord>| from_records("s", "all", record, Some(&head));
+        let view = |record: Option<&PipelineRecord>| from_records("s", "all", record, Some(&head));
         let caught_up = view(Some(&marks(Position::End, "2")));
         assert!(caught_up.consistent);
         assert_eq!((caught_up.lag_seconds, caught_up.epoch), (Some(0.0), 4));

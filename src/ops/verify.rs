@@ -80,7 +80,7 @@ pub async fn verify(config: &Config, pipeline: &Pipeline, repair: bool, show: us
     };
     // If the source is lost later, `status` and `promote` can learn of the differences only from this file.
     let at = time(sides.clock.wall());
-    let found = format!("a comparison at {at} found that the copy differs from the source (rows: {count})");
+    let found = format!("a comparison at {at} found that the replica differs from the source (rows: {count})");
     route.local.save_differences(&route.sides(), (count > 0).then_some(&found));
     Ok(verified)
 }
@@ -90,7 +90,7 @@ pub async fn verify(config: &Config, pipeline: &Pipeline, repair: bool, show: us
 async fn repair_copy(config: &Config, pipeline: &Pipeline) -> Result<u64> {
     let mut route = Route::open(config, pipeline)?;
     let repaired = control::ask(&route.local, Request::Repair, REPAIR_TIMEOUT);
-    if let Some(answer) = waiting("the running process to compare both sides and repair the copy", repaired).await? {
+    if let Some(answer) = waiting("the running process to compare both sides and repair the replica", repaired).await? {
         let other = "cannot ask the running process for a repair: it runs another version of driftless; restart it";
         return answer["repaired"].as_u64().ok_or_else(|| Error::corrupt(other));
     }
@@ -133,7 +133,7 @@ async fn repair_copy(config: &Config, pipeline: &Pipeline) -> Result<u64> {
         };
         tokio::select! {
             result = &mut running => return Err(result.err().unwrap_or_else(gone)),
-            () = waiting("the copy to catch up with the source", whole) => {}
+            () = waiting("the replica to catch up with the source", whole) => {}
         }
     }
     stop.cancel();

@@ -181,7 +181,7 @@ pub fn unready(status: &Status, budget: std::time::Duration) -> Option<String> {
         Phase::Starting => "starting".to_owned(),
         Phase::Stopped => "stopped".to_owned(),
         Phase::Standby => "standing by while another process owns the pipeline".to_owned(),
-        Phase::Snapshot => "the first copy is under way".to_owned(),
+        Phase::Snapshot => "the initial snapshot is under way".to_owned(),
         Phase::Gap => "resyncing after a gap".to_owned(),
         Phase::CatchingUp | Phase::Following => {
             let lag = match status.lag {
@@ -280,7 +280,7 @@ mod tests {
             (Phase::Following, true, Some(6), Some("6.0 s behind; `lag_budget` allows 5.0 s")),
             (Phase::Following, true, None, Some("the source's newest position is not known yet")),
             (Phase::Following, false, Some(0), Some("not consistent yet")),
-            (Phase::Snapshot, false, Some(0), Some("the first copy is under way")),
+            (Phase::Snapshot, false, Some(0), Some("the initial snapshot is under way")),
             (Phase::Gap, true, Some(0), Some("resyncing after a gap")),
             (Phase::Standby, true, Some(0), Some("standing by while another process owns the pipeline")),
             (Phase::Stopped, true, Some(0), Some("stopped")),
@@ -309,12 +309,12 @@ mod tests {
         let view = View::from(&away);
         assert_eq!(
             view.reasons.to_string(),
-            "the source has not answered for 137 s; everything that was received is in the copy"
+            "the source has not answered for 137 s; everything that was received is in the replica"
         );
         assert_eq!((view.consistent, view.was_consistent), (false, true));
         let writing = View::from(&Status { drained: false, ..away.clone() });
         assert!(
-            writing.reasons.to_string().ends_with("what was received is still being written to the copy"),
+            writing.reasons.to_string().ends_with("what was received is still being written to the replica"),
             "{}",
             writing.reasons.to_string()
         );
@@ -336,8 +336,8 @@ mod tests {
             let status = Status { phase: Phase::CatchingUp, consistent, lag_changes, ..Status::default() };
             View::from(&status).reasons.to_string()
         };
-        assert_eq!(behind(true, Some(3_000)), "3000 changes were received and are not in the copy yet");
+        assert_eq!(behind(true, Some(3_000)), "3000 changes were received and are not in the replica yet");
         assert_eq!(behind(true, None), "the source has changes that have not arrived yet");
-        assert_eq!(behind(false, Some(0)), "the copy is not complete until it has the newest change of the source");
+        assert_eq!(behind(false, Some(0)), "the replica is not complete until it has the newest change of the source");
     }
 }

@@ -91,7 +91,7 @@ pub(super) async fn own(local: &Local, status: &Shared, stop: &CancellationToken
             waits = true;
             let (stream, advice) = (status.get().name, local.lock_advice());
             tracing::warn!(
-                %stream,
+                pipeline = %stream,
                 "another process of this machine runs a pipeline of this name; standing by; {advice}"
             );
             status.update(|status| {

@@ -46,7 +46,7 @@ fn there_and_back(from: Kind, to: Kind) {
     let site = Site::new("audit-back", &old.pipeline(&new));
     assert_checked(&site);
     let _running = site.start("run", &[]);
-    site.wait("the copy is consistent", PATIENCE, || site.log().contains("consistent"));
+    site.wait("the replica is consistent", PATIENCE, || site.log().contains("consistent"));
     old.emit(&events(40..50));
     let receipt = site.done("promote", &[]);
     assert!(receipt["warnings"].to_string().contains("`driftless verify -p audit_"), "{receipt}");
@@ -66,7 +66,7 @@ fn there_and_back(from: Kind, to: Kind) {
     // A DynamoDB stream begins with its last hours, so the way back writes these events again, under the same keys.
     let kept = |row: &String| if to == Dynamodb { row.split('|').take(4).collect() } else { row.clone() };
     let after: Vec<String> = old.dump().iter().map(kept).collect();
-    assert!(before.iter().all(|row| after.contains(&kept(row))), "the way back has changed an event");
+    assert!(before.iter().all(|row| after.contains(&kept(row))), "the failback has changed an event");
     assert_eq!(site.done("verify", &[])["equal"], true);
     assert!(running.stop(PATIENCE).success());
     site.run("drop-slot", &[]);

@@ -196,7 +196,7 @@ fn status_and_check_create_nothing() {
     assert_eq!(finished.code, Some(1));
     let finding: serde_json::Value = serde_json::from_str(finished.stdout.lines().next().unwrap()).unwrap();
     let what = finding["what"].as_str().unwrap();
-    assert!(what.contains("that this stream did not write") && what.contains("force: true"), "{finding}");
+    assert!(what.contains("that this pipeline did not write") && what.contains("force: true"), "{finding}");
     route("full", "force: true\n");
     assert_eq!(site.done("check", &[])["errors"], 0);
 

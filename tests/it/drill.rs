@@ -106,7 +106,7 @@ fn copy_on_which_no_cluster_can_run_fails_the_drill() {
     remove(&source, "openssh");
     site.done("clone", &[]);
     let warned = drill(&site, 0, &teleport());
-    assert!(warned["warnings"][0].as_str().unwrap().contains("which the copy lacks: openssh;"), "{warned}");
+    assert!(warned["warnings"][0].as_str().unwrap().contains("which the replica lacks: openssh;"), "{warned}");
     remove(&source, "user");
     site.done("clone", &[]);
     let failed = drill(&site, 1, &teleport());

@@ -249,7 +249,7 @@ fn a_stream_for_a_test_cluster_delivers_no_secret() {
         let pages = site.pages();
         for why in ["authorities", "tokens", "unknown", "not_json"] {
             assert!(
-                pages.contains(&format!("driftless_left_out_total{{stream=\"{}\",why=\"{why}\"}}", route.name)),
+                pages.contains(&format!("driftless_left_out_total{{pipeline=\"{}\",why=\"{why}\"}}", route.name)),
                 "{why}"
             );
         }
@@ -404,7 +404,7 @@ fn a_truncate_keeps_foreign_items_at_the_destination() {
         let Side::Pg(db) = &route.source else { panic!("PostgreSQL") };
         db.run("truncate kv");
         put(&route.source, &item("/a/after", "{}"));
-        site.until("the copy is consistent after the gap", PATIENCE, |status| {
+        site.until("the replica is consistent after the gap", PATIENCE, |status| {
             status["gaps"].as_u64() > Some(0) && status["consistent"] == true
         });
         site.until_caught_up(PATIENCE);

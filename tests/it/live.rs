@@ -137,7 +137,7 @@ fn a_cluster_started_on_a_partial_copy_keeps_its_authorities() {
     sink.put(&authority);
     sink.put(&heartbeat("early", 0));
     assert_eq!(copying.ended(PATIENCE).code(), Some(2), "{}", site.log());
-    assert!(copied() < 300, "the copy must end before it is complete");
+    assert!(copied() < 300, "the replica must end before it is complete");
     assert_refused(&site.run("clone", &[]), "early");
     assert_refused(&site.run("run", &[]), "early");
     assert_eq!(authorities(), "planted-new");

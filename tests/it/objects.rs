@@ -45,7 +45,7 @@ fn recordings_go_from_a_folder_through_s3_into_a_folder() {
     symlink("/etc/passwd", first.join("link.tar")).unwrap();
     let there = site("there", &pipeline("recordings", &uri(&first), &s3.uri("copy/records")), &[]);
     let said = there.run("check", &[]).stdout;
-    assert!(said.contains("the source has 5 objects; the copy lacks 4 of them, with 17.1 MiB"), "{said}");
+    assert!(said.contains("the source has 5 objects; the replica lacks 4 of them, with 17.1 MiB"), "{said}");
     assert!(said.contains("`run` creates the bucket") && said.contains("unusable names: link.tar"), "{said}");
     assert_eq!(there.run("verify", &[]).code, Some(4));
     assert_eq!(there.done("clone", &[])["written"], 4);
@@ -90,7 +90,7 @@ fn forged_version_does_not_reach_the_copy() {
     driftless_testkit::scale::figure(
         "9.5",
         "forged",
-        "3 recordings forged and 1 deleted: the copy has only the genuine 4",
+        "3 recordings forged and 1 deleted: the replica has only the genuine 4",
     );
 }
 
@@ -108,7 +108,7 @@ fn existing_object_is_never_replaced() {
     for destination in [s3.uri("copy"), uri(dir.path())] {
         let site = site("kept", &pipeline("recordings", &s3.uri("source"), &destination), &[]);
         let cloned = site.run("clone", &[]);
-        assert!(cloned.code == Some(1) && cloned.stderr.contains("a copy: longer.tar"), "{}", cloned.stderr);
+        assert!(cloned.code == Some(1) && cloned.stderr.contains("a replica: longer.tar"), "{}", cloned.stderr);
         let verified = site.run("verify", &["--repair", "--contents", "--json"]);
         assert_eq!(
             (verified.code, &verified.json()["different"], &verified.json()["missing"]),
@@ -159,7 +159,7 @@ fn large_object_resumes_after_a_crash_or_begins_again_without_its_upload() {
         assert_eq!(s3.versions(bucket).len(), 0, "half an object is no object");
         site.configure(&fast);
         let _running = site.start("run", &[]);
-        site.until("the copy is complete", PATIENCE, |status| status["consistent"] == true);
+        site.until("the replica is complete", PATIENCE, |status| status["consistent"] == true);
         assert_eq!(
             (uploads(), records().count()),
             (Value::Null, 0),
@@ -176,7 +176,7 @@ fn pipeline_outlasts_a_destination_that_is_down_and_says_why() {
     let yaml = pipeline("athena", &uri(dir.path()), &s3.uri("copy")) + "list_every: 1s";
     let site = site("down", &yaml, &[]);
     let running = site.start("run", &[]);
-    site.until("the copy is complete", PATIENCE, |status| status["consistent"] == true);
+    site.until("the replica is complete", PATIENCE, |status| status["consistent"] == true);
     s3.kill();
     write(&dir.path().join("2026-04-01/a.parquet"), b"events");
     write(&dir.path().join("results/a.csv"), b"no events");
@@ -263,7 +263,7 @@ fn log_files_are_followed_line_by_line_and_announce_recordings() {
     assert_eq!(site.done("verify", &["-p", "audit"])["equal"], true);
 
     // An empty folder is what remains of a file system that is no longer mounted.
-    for (side, why) in [(&from, "it is empty, but the copy holds objects"), (&to, "mount it again")] {
+    for (side, why) in [(&from, "it is empty, but the replica holds objects"), (&to, "mount it again")] {
         fs::rename(side, side.with_extension("away")).and_then(|()| fs::create_dir(side)).unwrap();
         site.until(why, PATIENCE, |status| status["reason"].to_string().contains(why));
     }

@@ -176,7 +176,7 @@ fn check_names_what_each_backend_refuses() {
             refused("layout", from(table(&service, "teleport", "other")), "to copy any other table, set `layout: raw`"),
             refused("newer", postgresql(&newer), "Teleport's tables there have version 3"),
             refused("strange", postgresql(&strange), "column value is missing or has another type"),
-            refused("neighbour", from(within.yaml()), "belongs to stream holder"),
+            refused("neighbour", from(within.yaml()), "belongs to pipeline holder"),
         ],
     );
 }

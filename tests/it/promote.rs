@@ -95,9 +95,9 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
     running.freeze_between_transactions();
     let other = Site::new(&format!("{name}-b"), &there);
     other.timing("owner_watch=500ms");
-    assert_eq!(other.run("gate", &[]).code, Some(1), "the copy is no live store yet");
+    assert_eq!(other.run("gate", &[]).code, Some(1), "the replica is no live store yet");
     let refused = other.run("reverse", &[]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("still a copy"), "{}", refused.stderr);
+    assert!(refused.code == Some(2) && refused.stderr.contains("still a replica"), "{}", refused.stderr);
     let refused = other.run("promote", &[]);
     assert!(refused.code == Some(2) && refused.stderr.contains("--source-lost"), "{}", refused.stderr);
     let looked = receipt(&other.run("promote", &["--dry-run", "--json"]));
@@ -135,7 +135,7 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
     assert!(saved.contains("/web/users/stray/pwd") && !saved.contains("planted-hash"), "{saved}");
     // Only the takeover of the old store saves items.
     let complete = home.folder().join(format!("state/{name}-back/complete"));
-    home.wait("the note that the copy is complete", PATIENCE, || complete.exists());
+    home.wait("the note that the replica is complete", PATIENCE, || complete.exists());
     source.put(&item("/roles/later", &json!("planted-later")));
     assert_eq!(home.done("verify", &["--repair"])["repaired"], 1);
     assert_eq!(std::fs::read_to_string(&replaced).unwrap(), saved);
@@ -205,15 +205,15 @@ fn a_copy_that_cannot_carry_a_cluster_is_refused() {
         assert!(refused.code == Some(2) && refused.stderr.contains(why), "{why}: {}", refused.stderr);
         assert_eq!(site.run("gate", &[]).code, Some(1));
     };
-    refused("the copy is not complete: nothing was copied yet");
+    refused("the replica is not complete: nothing was copied yet");
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    refused("the copy has no cluster name");
+    refused("the replica has no cluster name");
     let [host, user, name] = &cluster(&certificate)[..] else { panic!() };
     source.put(name);
     source.put(host);
     site.until_caught_up(PATIENCE);
-    refused("the copy lacks the user authority of example.com");
+    refused("the replica lacks the user authority of example.com");
     source.put(user);
     source.put(&heartbeat("auth-1"));
     site.until_caught_up(PATIENCE);
@@ -356,7 +356,7 @@ fn a_journal_stays_while_another_pipeline_uses_it() {
     };
     let site = Site::new("forget-shared", &format!("reader: one\npipelines:\n{}{}", to("one"), to("two")));
     let running = site.start("run", &["-p", "two"]);
-    site.wait("the second copy is complete", PATIENCE, || {
+    site.wait("the second replica is complete", PATIENCE, || {
         site.done("status", &["-p", "two"])["pipelines"][0]["consistent"] == true
     });
     let (one, two) = (site.folder().join("state/one"), site.folder().join("state/two"));
@@ -441,7 +441,7 @@ fn a_copy_that_differs_is_refused_and_remembered() {
     SqliteDb::at(folder.path().join("dst")).delete("/apps/foo");
     let refused = site.run("promote", &[]);
     assert!(refused.code == Some(2) && refused.stderr.contains("(items: 1); stop any"), "{}", refused.stderr);
-    let found = "found that the copy differs from the source (rows: 1)";
+    let found = "found that the replica differs from the source (rows: 1)";
     assert!(site.status()["reason"].to_string().contains(found), "{}", site.log());
     let (source, away) = (folder.path().join("src"), folder.path().join("away"));
     std::fs::rename(&source, &away).unwrap();

@@ -149,12 +149,12 @@ fn tables_with_a_locale_key_order_are_resynced_during_writes() {
         if round > 20 && site.status()["consistent"] == true {
             break;
         }
-        assert!(Instant::now() < deadline, "the copy is not complete again\n{}", site.log());
+        assert!(Instant::now() < deadline, "the replica is not complete again\n{}", site.log());
     }
     site.until_caught_up(PATIENCE);
     let sum = "select count(*), sum(hashtextextended(t::text, 0)) from t";
     assert_eq!(source.run(sum), sink.run(sum));
-    assert!(site.log().contains("gap: the copy lacks changes"), "{}", site.log());
+    assert!(site.log().contains("gap: the replica lacks changes"), "{}", site.log());
     assert_eq!(site.done("verify", &[])["equal"], true);
 
     // The same scans find and repair foreign changes to the copy.

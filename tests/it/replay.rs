@@ -85,7 +85,7 @@ fn a_dry_run_counts_changes_and_writes_nothing() {
     assert_eq!((told["event"].as_str(), told["changes"].as_u64()), (Some("dry_run"), Some(7)), "{told}");
     // Two of the six puts are for tokens, which are excluded. There is one delete.
     assert_eq!(
-        told["sorts"],
+        told["classes"],
         serde_json::json!([{ "what": "/apps/", "puts": 4, "patches": 0, "deletes": 1, "clears": 0 }]),
         "{told}"
     );
@@ -173,7 +173,7 @@ fn a_partial_update_needs_the_state_before_it() {
     });
     let at = |moment: usize| past.moments[moment].at.as_str();
     let told = past.site.done("replay", &["--from", at(0), "--until", at(2), "--dry-run"]);
-    assert_eq!(told["sorts"][0]["patches"], 2, "{told}");
+    assert_eq!(told["classes"][0]["patches"], 2, "{told}");
     let pg = Db::Pg(PgDb::empty(pg::secondary(), "replay_toast"));
     past.aim(&pg, "");
     let stopped = past.site.run("replay", &["--from", at(0), "--until", at(2)]);
@@ -197,10 +197,10 @@ fn replay_refuses_a_destination_that_follows_its_source() {
     let dst = past.empty("live");
     past.aim(&dst, "");
     let now = now_us();
-    assert_eq!(dst.dump(now), past.source.dump(now), "the destination must be the copy that `run` made");
+    assert_eq!(dst.dump(now), past.source.dump(now), "the destination must be the replica that `run` made");
     let refused = past.site.run("replay", &["--from", &past.moments[0].at, "--until", &past.moments[1].at]);
     assert_eq!(refused.code, Some(2), "{}", refused.stderr);
-    assert!(refused.stderr.contains("is the copy of pipeline"), "{}", refused.stderr);
+    assert!(refused.stderr.contains("is the replica of pipeline"), "{}", refused.stderr);
     assert_eq!(dst.dump(now), past.source.dump(now));
 
     // With `--force`, the replay runs. The replica then notices that the destination is no longer its copy.

@@ -92,13 +92,13 @@ fn route(route: &str, source: &Side, sink: &Side) {
     drop(site.run("drop-slot", &[]));
 
     let (log, pages) = (site.log(), site.pages());
-    for said in ["TRACE", "commit landed", "gap: the copy lacks changes"] {
+    for said in ["TRACE", "commit landed", "gap: the replica lacks changes"] {
         assert!(log.contains(said), "the log must be complete, but lacks {said:?}:\n{log}");
     }
     for page in ["GET /metrics", "GET /status.json", "GET /readyz"] {
         assert!(pages.contains(page), "the saved pages lack {page}");
     }
-    assert!(pages.contains(&format!("driftless_state{{stream=\"{CANARY}-{route}\"")), "{pages}");
+    assert!(pages.contains(&format!("driftless_state{{pipeline=\"{CANARY}-{route}\"")), "{pages}");
     assert_silent(&site, &[pg::primary(), pg::secondary()]);
 }
 

@@ -158,7 +158,7 @@ fn an_empty_destination_is_copied_despite_snapshot_diff() {
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert!(running.stop(PATIENCE).success());
-    assert!(site.log().contains("first copy is complete"), "{}", site.log());
+    assert!(site.log().contains("initial snapshot is complete"), "{}", site.log());
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
 }
 

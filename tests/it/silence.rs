@@ -65,7 +65,7 @@ fn status_reports_an_unreachable_source_with_the_copys_state() {
     assert_eq!((&away["consistent"], &away["was_consistent"]), (&false.into(), &true.into()), "{away}");
     let why = away["reason"].as_str().unwrap();
     assert!(silent_seconds(why) >= Some(SILENCE), "{why}");
-    assert!(why.contains(" s; everything that was received is in the copy"), "{why}");
+    assert!(why.contains(" s; everything that was received is in the replica"), "{why}");
     let table = site.run("status", &[]).stdout;
     assert!(table.lines().any(|line| line.contains(" source_silent ") && line.contains(" was ")), "{table}");
     let lag = away["lag_seconds"].as_f64().unwrap();

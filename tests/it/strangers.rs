@@ -172,7 +172,7 @@ fn a_repeated_clone_deletes_only_what_the_source_deleted() {
 
     sink.run("insert into t values (77, 'written there')");
     for verb in ["clone", "run"] {
-        assert_refused(&site.run(verb, &[]), "another program has changed the copy");
+        assert_refused(&site.run(verb, &[]), "another program has changed the replica");
     }
     assert_eq!(sink.run(ROWS), "1a,2b,77written there");
     source.run("insert into t values (5, 'e')");
@@ -199,7 +199,7 @@ fn a_repeated_clone_refuses_a_cluster_that_has_changed_since() {
     sink.put(&Item { key: "/web/users/new/params".into(), expires: None, ..items(1)[0].clone() });
     sink.delete("/apps/foo");
     let before = sink.dump(now_us());
-    assert_refused(&site.run("clone", &[]), "another program has changed the copy");
+    assert_refused(&site.run("clone", &[]), "another program has changed the replica");
     assert_eq!(sink.dump(now_us()), before);
 }
 

@@ -79,7 +79,7 @@ fn root_becomes_the_owner_of_the_state() {
     fs::remove_dir_all(site.folder().join("src")).unwrap();
     for options in [&["--dry-run"], &["--source-lost"]] {
         let warnings = site.done("promote", options)["warnings"].to_string();
-        assert!(warnings.contains("the copy differs from the source"), "{options:?}: {warnings}");
+        assert!(warnings.contains("the replica differs from the source"), "{options:?}: {warnings}");
     }
     assert!(site.run("reverse", &[]).stdout.contains("copy-back"), "{}", site.log());
 

@@ -1,6 +1,6 @@
 //! The contract of a guard, which keeps a pipeline from writing to a destination that an application is using.
 
-use crate::model::{Batch, Checkpoint, PartitionId, Position, StreamRecord};
+use crate::model::{Batch, Checkpoint, PartitionId, PipelineRecord, Position};
 use crate::source::Fut;
 
 /// Entries to remove from the lanes' checkpoints, and entries to advance.
@@ -9,7 +9,7 @@ pub type CheckpointEdit = (Vec<PartitionId>, Vec<(PartitionId, Position)>);
 /// Watches the destination of one stream. A destination in use is reported as [`crate::error::Fault::Live`].
 pub trait Guard: Send + Sync {
     /// Checks the destination before a claim. `record` is the destination's record of the stream.
-    fn before_claim<'a>(&'a self, record: Option<&'a StreamRecord>) -> Fut<'a, ()>;
+    fn before_claim<'a>(&'a self, record: Option<&'a PipelineRecord>) -> Fut<'a, ()>;
 
     /// Checks that the destination was not promoted just before the claim.
     fn after_claim(&self) -> Fut<'_, ()>;

@@ -7,7 +7,7 @@
 //! an earlier owner cannot commit any more.
 
 use crate::error::{Error, Result};
-use crate::model::{Claim, LaneRecord, PartitionId, Slice, StreamId, StreamRecord, bucket};
+use crate::model::{Claim, LaneRecord, PartitionId, PipelineId, PipelineRecord, Slice, bucket};
 
 /// What a sink's records say about a lane that a process wants to claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub enum LaneState {
 pub fn admit(claim: &Claim, lane: LaneState) -> Result<()> {
     let refused = |what: &str| format!("cannot {claim}: {what}");
     if claim.lane >= claim.scope.lanes {
-        return Err(Error::bug(refused("the stream has no such lane")));
+        return Err(Error::bug(refused("the pipeline has no such lane")));
     }
     let seen_epoch = claim.seen_epoch.unwrap_or(0);
     match lane {
@@ -57,7 +57,7 @@ pub fn admit(claim: &Claim, lane: LaneState) -> Result<()> {
 /// # Errors
 /// Config, for any other format.
 pub fn refuse_other_format(format: impl Into<i128>) -> Result<()> {
-    let (format, known) = (format.into(), StreamRecord::FORMAT);
+    let (format, known) = (format.into(), PipelineRecord::FORMAT);
     if format == i128::from(known) {
         return Ok(());
     }
@@ -76,7 +76,7 @@ pub fn refuse_other_layout(claim: &Claim, layout: &str) -> Result<()> {
         return Ok(());
     }
     Err(Error::config(format!(
-        "cannot claim stream {}: the stream began as `{layout}`, but is now configured as `{}`; change the \
+        "cannot claim pipeline {}: the pipeline began as `{layout}`, but is now configured as `{}`; change the \
          configuration back, or give this pipeline another name or another destination",
         claim.stream, claim.scope.layout
     )))
@@ -103,7 +103,7 @@ pub fn refuse_neighbour(claim: &Claim, place: &str, writer: &str) -> Result<()> 
         return Ok(());
     }
     Err(Error::config(format!(
-        "cannot {claim}: {place} belongs to stream {writer}; to continue that stream, give this pipeline the same \
+        "cannot {claim}: {place} belongs to pipeline {writer}; to continue that pipeline, give this pipeline the same \
          `name`; otherwise choose another destination"
     )))
 }
@@ -113,12 +113,12 @@ pub fn refuse_neighbour(claim: &Claim, place: &str, writer: &str) -> Result<()> 
 ///
 /// # Errors
 /// Fenced, if a lane was claimed.
-pub fn refuse_if_claimed(stream: &StreamId, seen: &StreamRecord, now: &StreamRecord) -> Result<()> {
-    let epochs = |record: &StreamRecord| record.lanes.iter().map(|lane| lane.epoch).collect::<Vec<_>>();
+pub fn refuse_if_claimed(stream: &PipelineId, seen: &PipelineRecord, now: &PipelineRecord) -> Result<()> {
+    let epochs = |record: &PipelineRecord| record.lanes.iter().map(|lane| lane.epoch).collect::<Vec<_>>();
     if epochs(seen) == epochs(now) {
         return Ok(());
     }
-    Err(Error::fenced(format!("cannot forget stream {stream}: another process has claimed it")))
+    Err(Error::fenced(format!("cannot forget pipeline {stream}: another process has claimed it")))
 }
 
 /// What a claim changes, in a store that has a record for the stream and one for each lane.
@@ -146,7 +146,7 @@ impl Takeover {
     ///
     /// # Errors
     /// Those of [`admit`] and [`refuse_other_layout`].
-    pub fn of(claim: &Claim, known: Option<(&StreamRecord, u64)>, replaced: bool) -> Result<Self> {
+    pub fn of(claim: &Claim, known: Option<(&PipelineRecord, u64)>, replaced: bool) -> Result<Self> {
         let Some((record, floor)) = known else {
             admit(claim, LaneState::Missing)?;
             return Ok(Self { epoch: 1, lane: None, divides: false, floor: 0, foreign: claim.foreign });
@@ -210,7 +210,7 @@ mod tests {
     use crate::model::{Owner, Scope};
 
     fn claim(lane: u16, lanes: u16, seen_epoch: Option<u64>, seen_commit: Option<u64>) -> Claim {
-        let (stream, owner) = (StreamId::new("s"), Owner("me".into()));
+        let (stream, owner) = (PipelineId::new("s"), Owner("me".into()));
         let scope = Scope { layout: "teleport".into(), extent: String::new(), lanes };
         Claim { stream, lane, owner, scope, seen_epoch, seen_commit, foreign: false }
     }
@@ -241,7 +241,7 @@ mod tests {
         let record = |epochs: &[u64]| {
             let Claim { owner, scope, .. } = claim(0, epochs.len() as u16, None, None);
             let lanes = epochs.iter().map(|epoch| LaneRecord { epoch: *epoch, number: 7, ..LaneRecord::default() });
-            StreamRecord { format: 1, owner, scope, foreign: false, lanes: lanes.collect() }
+            PipelineRecord { format: 1, owner, scope, foreign: false, lanes: lanes.collect() }
         };
         // Each case has three parts. What the sink knows: the epochs of the lanes, their floor, whether the data is
         // gone. The claim: its lane, and its number of lanes. What is expected: the new epoch, whether the claim finds
@@ -262,7 +262,7 @@ mod tests {
             assert_eq!(found, expected, "{epochs:?} {floor} {replaced}: lane {lane} of {lanes}");
         }
         assert_eq!(Takeover::of(&claim(1, 2, None, None), None, false).unwrap().epoch, 1);
-        let other = StreamRecord { scope: Scope { layout: "raw".into(), ..record(&[1]).scope }, ..record(&[1]) };
+        let other = PipelineRecord { scope: Scope { layout: "raw".into(), ..record(&[1]).scope }, ..record(&[1]) };
         assert_eq!(
             Takeover::of(&claim(0, 1, Some(1), None), Some((&other, 0)), false).unwrap_err().fault(),
             Fault::Config
@@ -282,12 +282,12 @@ mod tests {
             ("s", false, &["s@0"], Some("s@0")),
         ];
         for (stream, foreign, writers, neighbour) in cases {
-            let claim = Claim { stream: StreamId::new(stream), foreign, ..claim(0, 1, None, None) };
+            let claim = Claim { stream: PipelineId::new(stream), foreign, ..claim(0, 1, None, None) };
             let refused = refuse_neighbours(&claim, "table t", writers).err();
             assert_eq!(refused.is_some(), neighbour.is_some(), "{stream} {foreign} {writers:?}");
             if let (Some(error), Some(neighbour)) = (refused, neighbour) {
                 assert_eq!(error.fault(), Fault::Config);
-                assert!(error.to_string().contains(&format!("table t belongs to stream {neighbour};")), "{error}");
+                assert!(error.to_string().contains(&format!("table t belongs to pipeline {neighbour};")), "{error}");
             }
         }
     }

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use crate::model::{Changes, Claim, Commit, Finding, LaneRecord, StreamId, StreamRecord, Table};
+use crate::model::{Changes, Claim, Commit, Finding, LaneRecord, PipelineId, PipelineRecord, Table};
 use crate::source::Fut;
 use crate::store::Store;
 
@@ -37,7 +37,7 @@ pub trait Sink: Send + Sync {
     fn attach_source(&self, _source: &Arc<dyn Store>) {}
 
     /// Reads the sink's record of a stream, or `None` if there is none. Claims nothing and creates nothing.
-    fn inspect<'a>(&'a self, stream: &'a StreamId) -> Fut<'a, Option<StreamRecord>>;
+    fn inspect<'a>(&'a self, stream: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>>;
 
     /// Claims one lane for a new owner, in one step: loads the lane's record and raises its epoch, so that the previous
     /// owner can no longer commit. Creates driftless' own tables and the layout's schema if they are missing. On
@@ -45,7 +45,7 @@ pub trait Sink: Send + Sync {
     ///
     /// If `claim.scope` has another number of lanes than the record, all new lanes start from the checkpoint that all
     /// old lanes had passed. If the copied data is gone but the checkpoints remain, the sink adds
-    /// [`crate::model::StreamMark::Replaced`] to the checkpoint of each lane.
+    /// [`crate::model::CheckpointEntry::Replaced`] to the checkpoint of each lane.
     fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)>;
 
     /// Sends a heartbeat, which shows that a lane's owner is alive while it commits nothing. Has an effect only if
@@ -54,7 +54,7 @@ pub trait Sink: Send + Sync {
     ///
     /// The engine ignores the result, because only commits check who owns a lane. A sink may ignore heartbeats if the
     /// owner's open transaction blocks every claim.
-    fn heartbeat<'a>(&'a self, _stream: &'a StreamId, _lane: u16, _epoch: u64) -> Fut<'a, ()> {
+    fn heartbeat<'a>(&'a self, _stream: &'a PipelineId, _lane: u16, _epoch: u64) -> Fut<'a, ()> {
         Box::pin(async { Ok(()) })
     }
 
@@ -75,7 +75,7 @@ pub trait Sink: Send + Sync {
     /// table, or has added a column that lacks the source's values. Changes nothing.
     ///
     /// A sink that creates its tables in [`Sink::claim`] reports such a loss with
-    /// [`crate::model::StreamMark::Replaced`] instead.
+    /// [`crate::model::CheckpointEntry::Replaced`] instead.
     fn lost<'a>(&'a self, _tables: &'a [Arc<Table>]) -> Fut<'a, Vec<String>> {
         Box::pin(async { Ok(Vec::new()) })
     }
@@ -93,7 +93,7 @@ pub trait Sink: Send + Sync {
     ///
     /// `seen` is the record that the caller has read. If any lane was claimed since then, nothing is removed and the
     /// error is [`crate::error::Fault::Fenced`]. This check and the removal are one step.
-    fn forget<'a>(&'a self, stream: &'a StreamId, seen: &'a StreamRecord) -> Fut<'a, ()>;
+    fn forget<'a>(&'a self, stream: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()>;
 }
 
 /// Writes the data of one lane to a sink. There is no other way to write data to a sink.

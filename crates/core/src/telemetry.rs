@@ -14,7 +14,7 @@ use tracing_subscriber::fmt::MakeWriter;
 
 use crate::error::{Error, Result};
 
-/// Names of the metrics. Never change them, because dashboards depend on them. The label `stream` names the pipeline.
+/// Names of the metrics. Never change them, because dashboards depend on them. The label `pipeline` names the pipeline.
 pub mod names {
     /// Changes made durable in the destination.
     pub const CHANGES: &str = "driftless_committed_changes_total";
@@ -140,16 +140,16 @@ const STATES: [&str; 9] = [
 pub fn pipeline(stream: &str, state: &str, lag_changes: Option<u64>, ready: bool) {
     let one = |yes: bool| if yes { 1.0 } else { 0.0 };
     for word in STATES {
-        gauge!(names::STATE, "stream" => stream.to_owned(), "state" => word).set(one(word == state));
+        gauge!(names::STATE, "pipeline" => stream.to_owned(), "state" => word).set(one(word == state));
     }
     let unknown = f64::NAN;
-    gauge!(names::LAG_CHANGES, "stream" => stream.to_owned()).set(lag_changes.map_or(unknown, |n| n as f64));
-    gauge!(names::READY, "stream" => stream.to_owned()).set(one(ready));
+    gauge!(names::LAG_CHANGES, "pipeline" => stream.to_owned()).set(lag_changes.map_or(unknown, |n| n as f64));
+    gauge!(names::READY, "pipeline" => stream.to_owned()).set(one(ready));
 }
 
 /// Counts changes or rows that a filter left out of the copy.
 pub fn left_out(stream: &str, why: &'static str, count: u64) {
-    counter!(names::LEFT_OUT, "stream" => stream.to_owned(), "why" => why).increment(count);
+    counter!(names::LEFT_OUT, "pipeline" => stream.to_owned(), "why" => why).increment(count);
 }
 
 /// Counts values of an etcd source that are left out because they are empty or not base64. If `first` is true, also
@@ -157,20 +157,23 @@ pub fn left_out(stream: &str, why: &'static str, count: u64) {
 pub fn unreadable(stream: &str, count: u64, first: bool) {
     left_out(stream, "unreadable", count);
     if first {
-        tracing::warn!(stream, "values that are empty or not base64 are left out: Teleport could not read them either");
+        tracing::warn!(
+            pipeline = stream,
+            "values that are empty or not base64 are left out: Teleport could not read them either"
+        );
     }
 }
 
 /// Reports that the watch of an etcd source was lost, and that driftless starts a new one.
 pub fn watch_lost(stream: &str, why: &Error) {
-    counter!(names::WATCHES_LOST, "stream" => stream.to_owned()).increment(1);
-    tracing::warn!(stream, %why, "a watch was lost; starting a new one, at another peer if there is one");
+    counter!(names::WATCHES_LOST, "pipeline" => stream.to_owned()).increment(1);
+    tracing::warn!(pipeline = stream, %why, "a watch was lost; starting a new one, at another peer if there is one");
 }
 
 /// Reports that a shard refused a request, because all readers of the shard together send too many.
 pub fn stream_refused(stream: &str) {
-    counter!(names::STREAM_REFUSED, "stream" => stream.to_owned()).increment(1);
-    tracing::debug!(stream, "a shard throttled a request; reading it less often for a while");
+    counter!(names::STREAM_REFUSED, "pipeline" => stream.to_owned()).increment(1);
+    tracing::debug!(pipeline = stream, "a shard throttled a request; reading it less often for a while");
 }
 
 /// Reports that an item is left out because the destination cannot hold it. If `should_log` is true, also logs the
@@ -178,14 +181,14 @@ pub fn stream_refused(stream: &str) {
 pub fn unstorable(stream: &str, why: &'static str, (item, what): (&str, &str), should_log: bool) {
     left_out(stream, why, 1);
     if should_log {
-        tracing::warn!(stream, item, "an item of the source is left out of the copy: {what}");
+        tracing::warn!(pipeline = stream, item, "an item of the source is left out of the replica: {what}");
     }
 }
 
 /// Warns that a filter left out keys of an unknown class. Called once for each `family`, the keys' first component.
 pub fn unknown_family(stream: &str, family: &str) {
     tracing::warn!(
-        stream,
+        pipeline = stream,
         family,
         "the filter's profile leaves out items whose key prefix this version of driftless does not know; to copy them, \
          add their prefix to `include`"
@@ -194,7 +197,10 @@ pub fn unknown_family(stream: &str, family: &str) {
 
 /// Warns that a filter left out an item because a field of it could not be masked. Called once.
 pub fn not_json(stream: &str) {
-    tracing::warn!(stream, "cannot change a field in a value that is not JSON; the filter leaves such items out");
+    tracing::warn!(
+        pipeline = stream,
+        "cannot change a field in a value that is not JSON; the filter leaves such items out"
+    );
 }
 
 /// Runs the recorder's periodic cleanup, which bounds its memory even if no program reads `/metrics`. Never returns.
@@ -211,12 +217,12 @@ fn describe() {
     describe_counter!(names::BYTES, Unit::Bytes, "Bytes of changes written to the destination");
     describe_counter!(names::RETRIES, Unit::Count, "Commits that driftless sent again");
     describe_counter!(names::SPLIT, Unit::Count, "Source transactions too large for one commit, written in parts");
-    describe_counter!(names::GAPS, Unit::Count, "Gaps: the copy needed changes that the source no longer sends");
-    describe_gauge!(names::CONSISTENT, "1 if the copy equals a state that the source had, with nothing missing");
+    describe_counter!(names::GAPS, Unit::Count, "Gaps: the replica needed changes that the source no longer sends");
+    describe_gauge!(names::CONSISTENT, "1 if the replica equals a state that the source had, with nothing missing");
     describe_gauge!(
         names::LAG_SECONDS,
         Unit::Seconds,
-        "Age of the oldest change that the copy lacks, or the source's silence if longer; NaN if unknown"
+        "Age of the oldest change that the replica lacks, or the source's silence if longer; NaN if unknown"
     );
     describe_gauge!(names::LAG_CHANGES, Unit::Count, "Changes received and not yet written; NaN if unknown");
     describe_gauge!(names::STATE, "1 for the state that the pipeline is in, 0 for the others");
@@ -241,7 +247,7 @@ fn describe() {
         Unit::Count,
         "Tables of the source that `tables` includes but that are not replicated"
     );
-    describe_counter!(names::LEFT_OUT, Unit::Count, "Changes and rows left out of the copy");
+    describe_counter!(names::LEFT_OUT, Unit::Count, "Changes and rows left out of the replica");
     describe_counter!(names::WATCHES_LOST, Unit::Count, "Watches of an etcd source that were lost and renewed");
     describe_gauge!(names::LEASES_OVERDUE, Unit::Count, "Leases of an etcd source that were not read again in time");
     describe_gauge!(names::SHARDS_READ, Unit::Count, "Shards of a DynamoDB source that driftless reads");

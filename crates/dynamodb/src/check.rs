@@ -128,7 +128,7 @@ fn check_reading(table: &Described, options: &Options, found: &mut Vec<Finding>)
     }
     let written = units::of_items(table.items, table.bytes);
     found.push(Finding::note(format!(
-        "if the destination is DynamoDB, the first copy takes about {written} write units"
+        "if the destination is DynamoDB, the initial snapshot takes about {written} write units"
     )));
 }
 
@@ -157,7 +157,7 @@ fn check_writing(table: &Described, found: &mut Vec<Finding>) {
     let Some(write) = table.shape.write_capacity() else { return };
     found.push(Finding::warning(
         format!("the table and its indexes allow {write} write units a second; a transaction takes two per KiB"),
-        "raise this limit for the first copy, or switch the table to on-demand billing",
+        "raise this limit for the initial snapshot, or switch the table to on-demand billing",
     ));
 }
 

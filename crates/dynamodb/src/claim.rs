@@ -12,7 +12,7 @@ use aws_sdk_dynamodb::types::{AttributeValue, Delete, TransactWriteItem};
 use driftless_core::conditional::{Claimed, StoredStream};
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::Takeover;
-use driftless_core::model::{Claim, LaneRecord, Position, Slice, StreamId, StreamMark};
+use driftless_core::model::{CheckpointEntry, Claim, LaneRecord, PipelineId, Position, Slice};
 
 use crate::change::Change;
 use crate::connect::{Access, is_transient};
@@ -116,7 +116,7 @@ fn divide(
     let mut frontier = stored.record.frontier();
     // If the stream has no positions yet, the new table lacks nothing.
     if stored.own.is_other_table(table_id) && !frontier.is_empty() {
-        frontier.advance(&StreamMark::Replaced.id(), &Position::End);
+        frontier.advance(&CheckpointEntry::Replaced.id(), &Position::End);
     }
     let mut actions = end_lanes(access, &claim.stream, stored, true)?;
     for slot in 0..SLOTS {
@@ -132,7 +132,7 @@ fn divide(
 /// unchanged. If `must_be_idle` is set, the lane's commit number must be unchanged, too.
 fn end_lanes(
     access: &Access,
-    stream: &StreamId,
+    stream: &PipelineId,
     stored: &StoredStream<Own>,
     must_be_idle: bool,
 ) -> Result<Vec<TransactWriteItem>> {
@@ -163,7 +163,7 @@ fn delete(access: &Access, stream: &str, record: &str, same: &[(&str, AttributeV
 
 /// Builds the action that reserves the data table for the pipeline of `stream`. If a removed stream has left its
 /// reservation behind, `holder` names that stream, and the action takes over the reservation.
-fn reserve(access: &Access, stream: &StreamId, holder: Option<&str>) -> Result<TransactWriteItem> {
+fn reserve(access: &Access, stream: &PipelineId, holder: Option<&str>) -> Result<TransactWriteItem> {
     let mut held = Change::of(ledger::key(ledger::RESERVED, access.table()));
     let pipeline = Slice::pipeline(stream.as_str());
     held.set("By", s(pipeline));
@@ -173,14 +173,14 @@ fn reserve(access: &Access, stream: &StreamId, holder: Option<&str>) -> Result<T
 
 /// Writes the data table's `id` into the record of `stream`, unless the record already has one. The id is missing if
 /// the stream was claimed before the table existed.
-pub async fn note_table(access: &Access, stream: &StreamId, id: &str) -> Result<()> {
+pub async fn note_table(access: &Access, stream: &PipelineId, id: &str) -> Result<()> {
     let mut record = Change::of(ledger::key(stream.as_str(), ledger::MAIN));
     record.set("TableId", s(id));
     record.require("Table", s(access.table()));
     record.require("TableId", s(""));
     // If a condition does not hold, another claim has already recorded the id.
     let action = record.action(&access.options().checkpoints)?;
-    write(access, &format!("record which table stream {stream} writes to"), vec![action]).await.map(drop)
+    write(access, &format!("record which table pipeline {stream} writes to"), vec![action]).await.map(drop)
 }
 
 /// Runs the transaction `actions`. Returns false if DynamoDB refused it for a failed condition or a transient cause,
@@ -203,7 +203,7 @@ async fn write(access: &Access, attempt: &str, actions: Vec<TransactWriteItem>) 
     }
 }
 
-async fn remove(access: &Access, stream: &StreamId, records: impl Iterator<Item = &String>) -> Result<()> {
+async fn remove(access: &Access, stream: &PipelineId, records: impl Iterator<Item = &String>) -> Result<()> {
     for record in records {
         let (table, key) = (&access.options().checkpoints, ledger::key(stream.as_str(), record));
         let delete = |client: Client| client.delete_item().table_name(table).set_key(Some(key.clone())).send();
@@ -213,7 +213,7 @@ async fn remove(access: &Access, stream: &StreamId, records: impl Iterator<Item 
 }
 
 /// Increments the heartbeat counter of the lane `number`. Takes the lane's epoch from `stored`.
-pub async fn heartbeat(access: &Access, stream: &StreamId, number: u16, stored: &StoredStream<Own>) -> Result<()> {
+pub async fn heartbeat(access: &Access, stream: &PipelineId, number: u16, stored: &StoredStream<Own>) -> Result<()> {
     let Some(lane) = stored.record.lanes.get(usize::from(number)) else { return Ok(()) };
     let answer = access
         .client()
@@ -233,18 +233,18 @@ pub async fn heartbeat(access: &Access, stream: &StreamId, number: u16, stored: 
     match answer {
         Ok(_) => Ok(()),
         Err(error) if cause(&error) == Cause::ConditionFailed => Ok(()),
-        Err(error) => Err(access.fault(&format!("send a heartbeat for lane {number} of stream {stream}"), &error)),
+        Err(error) => Err(access.fault(&format!("send a heartbeat for lane {number} of pipeline {stream}"), &error)),
     }
 }
 
 /// Deletes the records of a stream. Returns false if the stream was claimed since `stored` was read.
-pub async fn forget(access: &Access, stream: &StreamId, stored: &StoredStream<Own>) -> Result<bool> {
+pub async fn forget(access: &Access, stream: &PipelineId, stored: &StoredStream<Own>) -> Result<bool> {
     let mut actions = end_lanes(access, stream, stored, false)?;
     actions.push(delete(access, stream.as_str(), ledger::MAIN, &[("Version", n(stored.own.version))])?);
     if !stored.record.foreign {
         actions.push(release(access, stream)?);
     }
-    let is_gone = write(access, &format!("forget stream {stream}"), actions).await?;
+    let is_gone = write(access, &format!("forget pipeline {stream}"), actions).await?;
     if is_gone {
         remove(access, stream, stored.own.leftovers.iter().chain(&stored.own.records)).await?;
     }
@@ -252,7 +252,7 @@ pub async fn forget(access: &Access, stream: &StreamId, stored: &StoredStream<Ow
 }
 
 /// Builds the action that ends the reservation of the data table by `stream`, so that another stream may write to it.
-fn release(access: &Access, stream: &StreamId) -> Result<TransactWriteItem> {
+fn release(access: &Access, stream: &PipelineId) -> Result<TransactWriteItem> {
     let held = Delete::builder()
         .table_name(&access.options().checkpoints)
         .set_key(Some(ledger::key(ledger::RESERVED, access.table())))

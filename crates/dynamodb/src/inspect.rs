@@ -9,7 +9,7 @@ use aws_sdk_dynamodb::types::{Get, TransactGetItem};
 use driftless_core::backoff::jitter;
 use driftless_core::conditional::{Neighbours, StoredStream};
 use driftless_core::error::Result;
-use driftless_core::model::StreamId;
+use driftless_core::model::PipelineId;
 use tokio::time::sleep;
 
 use crate::body::Attributes;
@@ -25,8 +25,8 @@ use crate::txn::incomplete;
 const TRIES: u32 = 30;
 
 /// Reads everything that is stored about `stream`; `None` if there is nothing.
-pub async fn read(access: &Access, stream: &StreamId) -> Result<Option<StoredStream<Own>>> {
-    let attempt = format!("read the record of stream {stream}");
+pub async fn read(access: &Access, stream: &PipelineId) -> Result<Option<StoredStream<Own>>> {
+    let attempt = format!("read the record of pipeline {stream}");
     let (mut items, mut start) = (Vec::new(), None::<Attributes>);
     loop {
         let query = |client: Client| {
@@ -55,7 +55,7 @@ pub async fn read(access: &Access, stream: &StreamId) -> Result<Option<StoredStr
 
 /// Reads the records of the lane `number` in one transaction. Returns the lane, or `None` if it has no record. Also
 /// returns the positions at which the lanes of `division` started.
-pub async fn lane(access: &Access, stream: &StreamId, division: &str, number: u16) -> Result<(Option<Lane>, Slots)> {
+pub async fn lane(access: &Access, stream: &PipelineId, division: &str, number: u16) -> Result<(Option<Lane>, Slots)> {
     let mut records = vec![ledger::lane(division, number), ledger::heartbeat(division, number)];
     records.extend((0..SLOTS).map(|slot| ledger::at(division, number, slot)));
     records.extend((0..SLOTS).map(|slot| ledger::base(division, slot)));
@@ -75,7 +75,7 @@ pub async fn lane(access: &Access, stream: &StreamId, division: &str, number: u1
                 tries -= 1;
                 sleep(jitter(std::time::Duration::from_millis(10))).await;
             }
-            Err(error) => return Err(access.fault(&format!("read lane {number} of stream {stream}"), &error)),
+            Err(error) => return Err(access.fault(&format!("read lane {number} of pipeline {stream}"), &error)),
         }
     };
     let mut items = answer.responses.unwrap_or_default().into_iter().map(|part| part.item);
@@ -97,7 +97,7 @@ pub async fn lane(access: &Access, stream: &StreamId, division: &str, number: u1
 }
 
 /// Rereads each lane in `stored` in a transaction, so that the lane's positions form a consistent snapshot.
-pub async fn reread_lanes(access: &Access, stream: &StreamId, stored: &mut StoredStream<Own>) -> Result<()> {
+pub async fn reread_lanes(access: &Access, stream: &PipelineId, stored: &mut StoredStream<Own>) -> Result<()> {
     for (number, held) in (0..).zip(&mut stored.record.lanes) {
         match lane(access, stream, &stored.own.division, number).await? {
             (Some(found), base) => *held = found.record(&base),
@@ -113,7 +113,7 @@ pub async fn reread_lanes(access: &Access, stream: &StreamId, stored: &mut Store
 
 /// Finds the other streams that write to the same table as `stream`. [`Neighbours::proof`] names the stream that has
 /// reserved the table, if any. That stream may have no record, if an operator has deleted the record by hand.
-pub async fn neighbours(access: &Access, stream: &StreamId) -> Result<Neighbours<Option<String>>> {
+pub async fn neighbours(access: &Access, stream: &PipelineId) -> Result<Neighbours<Option<String>>> {
     let mut found = Neighbours { streams: Vec::new(), proof: None };
     if create::find_checkpoint_table(access).await?.is_none() {
         return Ok(found);
@@ -133,7 +133,7 @@ pub async fn neighbours(access: &Access, stream: &StreamId) -> Result<Neighbours
                 .set_exclusive_start_key(start.clone())
                 .send()
         };
-        let answer = access.send("read the records of all streams", scan).await?;
+        let answer = access.send("read the records of all pipelines", scan).await?;
         for item in answer.items() {
             let text = |name| item.get(name).and_then(|text| text.as_s().ok()).map_or("", String::as_str);
             let name = text(ledger::STREAM);

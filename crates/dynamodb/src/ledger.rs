@@ -34,7 +34,7 @@ use aws_sdk_dynamodb::types::AttributeValue;
 use driftless_core::conditional::StoredStream;
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::{Takeover, refuse_other_format, slot_of};
-use driftless_core::model::{Checkpoint, Claim, LaneRecord, Owner, PartitionId, Position, Scope, StreamRecord};
+use driftless_core::model::{Checkpoint, Claim, LaneRecord, Owner, PartitionId, PipelineRecord, Position, Scope};
 
 use crate::body::Attributes;
 
@@ -84,7 +84,7 @@ impl Stream {
     pub fn after(claim: &Claim, takeover: &Takeover, table: (&str, String), division: &str, version: u64) -> Self {
         let Scope { layout, extent, lanes } = claim.scope.clone();
         let (owner, table, table_id) = (claim.owner.0.clone(), table.0.to_owned(), table.1);
-        let (format, foreign, floor) = (StreamRecord::FORMAT, takeover.foreign, takeover.floor);
+        let (format, foreign, floor) = (PipelineRecord::FORMAT, takeover.foreign, takeover.floor);
         let division = division.to_owned();
         Self { format, owner, layout, extent, lanes, foreign, table, table_id, division, floor, version }
     }
@@ -330,7 +330,7 @@ pub fn read(items: &[Attributes]) -> Result<Option<StoredStream<Own>>> {
     let lane = |lane: u16| claimed.get(&lane).filter(|lane| lane.epoch > 0).map(|lane| lane.record(&base));
     let found = (0..lanes).map(|number| lane(number).unwrap_or_else(|| unclaimed.clone())).collect();
     let (owner, scope) = (Owner(owner), Scope { layout, extent, lanes });
-    let record = StreamRecord { format, owner, scope, foreign, lanes: found };
+    let record = PipelineRecord { format, owner, scope, foreign, lanes: found };
     Ok(Some(StoredStream { record, target: table, floor, own }))
 }
 

@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 use driftless_core::conditional::{Claimed, ConditionalSink, Neighbours, Records, StoredStream, Target};
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::Takeover;
-use driftless_core::model::{Claim, Layout, StreamId, Table};
+use driftless_core::model::{Claim, Layout, PipelineId, Table};
 use driftless_core::sink::Limits;
 use parking_lot::Mutex;
 
@@ -53,7 +53,7 @@ pub struct Tables {
     /// The service's id of the data table. Empty if the table does not exist yet.
     id: Mutex<String>,
     /// The stream that was claimed through this sink.
-    stream: OnceLock<StreamId>,
+    stream: OnceLock<PipelineId>,
 }
 
 impl From<&Access> for Tables {
@@ -129,11 +129,11 @@ impl Records for Tables {
         Ok(())
     }
 
-    async fn read(&self, stream: &StreamId) -> Result<Option<StoredStream<Own>>> {
+    async fn read(&self, stream: &PipelineId) -> Result<Option<StoredStream<Own>>> {
         inspect::read(&self.access, stream).await
     }
 
-    async fn neighbours(&self, stream: &StreamId) -> Result<Neighbours<Option<String>>> {
+    async fn neighbours(&self, stream: &PipelineId) -> Result<Neighbours<Option<String>>> {
         inspect::neighbours(&self.access, stream).await
     }
 
@@ -153,11 +153,11 @@ impl Records for Tables {
         claim::claim(&self.access, claim, &takeover, stored, id, holder.flatten()).await
     }
 
-    async fn heartbeat(&self, stream: &StreamId, lane: u16, stored: &StoredStream<Own>) -> Result<()> {
+    async fn heartbeat(&self, stream: &PipelineId, lane: u16, stored: &StoredStream<Own>) -> Result<()> {
         claim::heartbeat(&self.access, stream, lane, stored).await
     }
 
-    async fn forget(&self, stream: &StreamId, stored: &StoredStream<Own>) -> Result<bool> {
+    async fn forget(&self, stream: &PipelineId, stored: &StoredStream<Own>) -> Result<bool> {
         claim::forget(&self.access, stream, stored).await
     }
 

@@ -147,8 +147,8 @@ pub fn index_mismatch(name: &str, wanted: Option<&IndexMismatch>) -> Error {
         None => "an index does not accept the item".to_owned(),
     };
     Error::rejected(format!(
-        "cannot write {name}: {index}; remove that index from the destination's table, and add it again when the first \
-         copy is complete; DynamoDB skips such items when it builds an index on an existing table"
+        "cannot write {name}: {index}; remove that index from the destination's table, and add it again when the \
+         initial snapshot is complete; DynamoDB skips such items when it builds an index on an existing table"
     ))
 }
 

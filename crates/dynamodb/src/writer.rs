@@ -147,7 +147,7 @@ impl DynamoLane {
     /// checks that the lane still has this writer's epoch, and that the lane's commit number is still `before`.
     async fn clear(&self, keys: &Keys, before: u64) -> Result<Answer> {
         tracing::warn!(
-            stream = self.stream,
+            pipeline = self.stream,
             "the source's table was emptied; deleting all items of the destination's table, in several transactions"
         );
         loop {

@@ -98,16 +98,16 @@ pub fn admit(attempt: &str, facts: impl IntoIterator<Item = Fact>, permissions: 
 fn refusal(fact: Fact) -> String {
     let source = |what: &str| {
         format!(
-            "the source {what}; driftless changed nothing in the copy; check `src`. If another pipeline made the copy, \
-             give this pipeline a `name` of its own. To overwrite the copy, use `--replace-copy`"
+            "the source {what}; driftless changed nothing in the replica; check `src`. If another pipeline made the \
+             replica, give this pipeline a `name` of its own. To overwrite the replica, use `--replace-copy`"
         )
     };
     match fact {
         Fact::ForeignData(table) => format!(
-            "it already holds {} that this stream did not write; first make sure that `src` and `dst` are not \
-             swapped. If an earlier configuration made this copy, use that configuration's `name`. If you do not \
-             need the data, empty the destination, or set `force: true` (with `restore`: `--force`) to write over \
-             it. If the destination holds an older state of the source, set `snapshot: diff`",
+            "it already holds {} that this pipeline did not write; first make sure that `src` and `dst` are not \
+             swapped. If an earlier configuration made this replica, use that configuration's `name`. If you do not \
+             need the data, empty the destination, or set `force: true` (with `restore`: `--force`) to write over it. \
+             If the destination holds an older state of the source, set `snapshot: diff`",
             if table.is_empty() { "items".to_owned() } else { format!("rows in {table}") }
         ),
         Fact::UnrelatedData(sample) => format!(
@@ -119,9 +119,9 @@ fn refusal(fact: Fact) -> String {
         Fact::OtherCluster => source("is another cluster than the one that was copied"),
         Fact::ClusterGone => source("no longer holds the cluster that was copied"),
         Fact::AddedItems { count, may_keep } => format!(
-            "another program has changed the copy since the last `clone`, and the copy has {count} items that the \
-             source does not have; driftless changed nothing; remove these items with `--replace-copy`, or keep them \
-             with `force: true`{}",
+            "another program has changed the replica since the last `clone`, and the replica has {count} items that \
+             the source does not have; driftless changed nothing; remove these items with `--replace-copy`, or keep \
+             them with `force: true`{}",
             if may_keep { "" } else { " and another `name`" }
         ),
         Fact::JournalSource => String::from(
@@ -129,14 +129,14 @@ fn refusal(fact: Fact) -> String {
              another destination, or add `--force` if it is a copy",
         ),
         Fact::OwnReplica(name) => format!(
-            "the destination is the copy of pipeline {name}, and this command would overwrite it with old data; \
+            "the destination is the replica of pipeline {name}, and this command would overwrite it with old data; \
              choose another destination, or add `--force`"
         ),
         Fact::ForeignAuthorities => String::from(
             "the destination holds certificate authorities that did not come from this source, so it is another \
              cluster; choose another destination, or add `--force` to write over its items",
         ),
-        Fact::Unfit(why) => format!("{why}; `driftless status` shows how far the copy is"),
+        Fact::Unfit(why) => format!("{why}; `driftless status` shows how far the replica is"),
         Fact::SourceSilent => String::from(
             "the source does not answer, so its last changes may be lost; if it will not come back soon, add \
              `--source-lost`",

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Checkpoint, Claim, Micros, PartitionId, Position, Scope, StreamRecord};
+use driftless_core::model::{Checkpoint, Claim, Micros, PartitionId, PipelineRecord, Position, Scope};
 use driftless_core::pool::Pool;
 use driftless_core::sink::Writer;
 use driftless_core::source::Fut;
@@ -90,7 +90,7 @@ impl<'a> ClaimedLanes<'a> {
     /// Claims every lane and starts it. Also returns the checkpoint of each lane.
     pub(crate) async fn claim(
         pipeline: &'a Pipeline,
-        record: Option<StreamRecord>,
+        record: Option<PipelineRecord>,
     ) -> Result<(ClaimedLanes<'a>, Vec<Checkpoint>)> {
         let foreign = is_foreign(pipeline, record.as_ref()).await?;
         let settings = &pipeline.settings;
@@ -376,7 +376,7 @@ impl<'a> ClaimedLanes<'a> {
 
 /// Returns whether the session must compare both sides because the sink holds another writer's data. Without a `record`,
 /// also checks that the stream may begin.
-async fn is_foreign(pipeline: &Pipeline, record: Option<&StreamRecord>) -> Result<bool> {
+async fn is_foreign(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> Result<bool> {
     match record {
         _ if pipeline.settings.mode == Mode::Overlay => Ok(false),
         Some(record) => Ok(record.foreign),

@@ -6,7 +6,7 @@ use driftless_core::convert::Converter;
 use driftless_core::endpoint::Inspect;
 use driftless_core::error::Result;
 use driftless_core::guard::Guard;
-use driftless_core::model::{Batch, Owner, Scope, StreamId, StreamRecord};
+use driftless_core::model::{Batch, Owner, PipelineId, PipelineRecord, Scope};
 use driftless_core::sink::Sink;
 use driftless_core::source::{Fut, Source};
 use driftless_core::store::{Range, Store};
@@ -50,7 +50,7 @@ impl Mode {
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Stream name.
-    pub stream: StreamId,
+    pub stream: PipelineId,
     /// The owner that claims the stream.
     pub owner: Owner,
     /// Settings that belong to the stream, not to the process that runs it. The sink records them.
@@ -140,7 +140,7 @@ impl Pipeline {
     /// Returns the number of lanes to claim. That is the configured number, unless the stream must keep the number in
     /// `record` (invariant 3 in `ARCHITECTURE.md`). A takeover from another owner keeps the recorded number, because
     /// that owner may still be writing.
-    pub(crate) fn lanes(&self, record: Option<&StreamRecord>) -> u16 {
+    pub(crate) fn lanes(&self, record: Option<&PipelineRecord>) -> u16 {
         let Settings { scope, owner, permissions, .. } = &self.settings;
         let Some(record) = record else { return scope.lanes };
         let may_move = permissions.takeover && record.owner != *owner;

@@ -1,9 +1,9 @@
 //! Decides what a session has to do, from the checkpoints of the lanes. Pure.
 //!
 //! A *generation* is a first copy or a resync. A checkpoint holds positions of the source, and the engine's own
-//! *marks*, which [`driftless_core::model::StreamMark`] lists.
+//! *marks*, which [`driftless_core::model::CheckpointEntry`] lists.
 
-use driftless_core::model::{Checkpoint, PartitionId, Position, StreamMark, WalkId};
+use driftless_core::model::{Checkpoint, CheckpointEntry, PartitionId, Position, WalkId};
 
 use crate::diff::key_digest::KeyDigest;
 
@@ -39,35 +39,36 @@ fn hashed(text: &str) -> String {
 
 /// Returns the mark for the scope of the copy: the tables and exclusions in `extent`.
 pub fn scope(extent: &str) -> PartitionId {
-    StreamMark::Scope(&hashed(extent)).id()
+    CheckpointEntry::Scope(&hashed(extent)).id()
 }
 
 /// Returns the mark that a finished `clone` writes. It holds the digest of the sink's `keys` for the scope `extent`.
 pub fn cloned(extent: &str, keys: &KeyDigest) -> PartitionId {
-    StreamMark::Cloned(&format!("{}/{keys}", hashed(extent))).id()
+    CheckpointEntry::Cloned(&format!("{}/{keys}", hashed(extent))).id()
 }
 
 /// Returns whether a finished `clone` has recorded a digest of its keys for the scope `extent`; see [`cloned`].
 pub fn has_key_digest(lanes: &[Checkpoint], extent: &str) -> bool {
     let scope = hashed(extent);
-    marks(lanes).any(|(mark, _)| matches!(mark, StreamMark::Cloned(keys) if keys.starts_with(&scope)))
+    marks(lanes).any(|(mark, _)| matches!(mark, CheckpointEntry::Cloned(keys) if keys.starts_with(&scope)))
 }
 
 /// Returns the mark for the identity of the copied source.
 pub fn source(identity: &str) -> PartitionId {
-    StreamMark::Source(&hashed(identity)).id()
+    CheckpointEntry::Source(&hashed(identity)).id()
 }
 
 /// Returns false if the checkpoints show that the copy came from a source other than `identity`.
 pub fn may_come_from(lanes: &[Checkpoint], identity: &str) -> bool {
-    let is_recorded = marks(lanes).any(|(mark, _)| matches!(mark, StreamMark::Source(_)));
+    let is_recorded = marks(lanes).any(|(mark, _)| matches!(mark, CheckpointEntry::Source(_)));
     !is_recorded || lanes.iter().any(|lane| lane.names(&source(identity)))
 }
 
 /// Returns the partitions that a new generation removes from the lanes' checkpoints.
 pub fn replaced_by_pin(lanes: &[Checkpoint]) -> Vec<PartitionId> {
-    let stays =
-        |name: &PartitionId| matches!(StreamMark::of(name), Some(StreamMark::Loaded | StreamMark::Heartbeat(_)));
+    let stays = |name: &PartitionId| {
+        matches!(CheckpointEntry::of(name), Some(CheckpointEntry::Loaded | CheckpointEntry::Heartbeat(_)))
+    };
     let names = lanes.iter().flat_map(|lane| lane.iter().map(|(partition, _)| partition));
     names.filter(|name| !stays(name)).cloned().collect()
 }
@@ -105,13 +106,13 @@ pub fn may_change_lane_count(lanes: &[Checkpoint]) -> bool {
 /// Returns whether the sink has already been consistent in the current generation. From then on, the sink equals a
 /// state of the source at every checkpoint.
 pub fn was_consistent(lanes: &[Checkpoint]) -> bool {
-    let settled = StreamMark::Settled(generation(lanes)).id();
+    let settled = CheckpointEntry::Settled(generation(lanes)).id();
     lanes.iter().all(|lane| *lane.get(&settled) == Position::End)
 }
 
 /// Returns whether a mark says that the sink's data does not match the lanes' positions.
 pub fn is_replaced(lanes: &[Checkpoint]) -> bool {
-    marks(lanes).any(|(mark, _)| mark == StreamMark::Replaced)
+    marks(lanes).any(|(mark, _)| mark == CheckpointEntry::Replaced)
 }
 
 /// Returns the number of the newest generation in any lane, or 0 if there is none.
@@ -126,13 +127,13 @@ pub fn newest_clone(lanes: &[Checkpoint]) -> u64 {
 
 fn newest(lanes: &[Checkpoint], walk: fn(u64) -> WalkId) -> u64 {
     let number = |mark| match mark {
-        StreamMark::Walk(found) if found == walk(found.number()) => Some(found.number()),
+        CheckpointEntry::Walk(found) if found == walk(found.number()) => Some(found.number()),
         _ => None,
     };
     marks(lanes).filter_map(|(mark, _)| number(mark)).max().unwrap_or(0)
 }
 
-fn marks(lanes: &[Checkpoint]) -> impl Iterator<Item = (StreamMark<'_>, &Position)> {
+fn marks(lanes: &[Checkpoint]) -> impl Iterator<Item = (CheckpointEntry<'_>, &Position)> {
     lanes.iter().flat_map(Checkpoint::marks)
 }
 
@@ -142,7 +143,9 @@ fn has_data(checkpoint: &Checkpoint) -> bool {
     checkpoint.marks().any(|(mark, position)| match (mark, mark.walk()) {
         // A copy without a pin may have started in a destination that already held rows.
         (_, Some(WalkId::Clone(_))) => true,
-        (_, Some(WalkId::Snapshot(_))) | (StreamMark::Loaded | StreamMark::Replaced, _) => *position != Position::Start,
+        (_, Some(WalkId::Snapshot(_))) | (CheckpointEntry::Loaded | CheckpointEntry::Replaced, _) => {
+            *position != Position::Start
+        }
         _ => false,
     })
 }
@@ -185,7 +188,7 @@ mod tests {
         let settled = [("!settled/1", Position::End)];
         assert!(may_change_lane_count(&[at("2", &settled), at("2", &settled)]), "all lanes were drained");
         assert!(!may_change_lane_count(&[at("2", &settled), at("1", &settled)]));
-        assert!(may_change_lane_count(&[at("2", &settled), at("1", &[])]), "the copy was never consistent");
+        assert!(may_change_lane_count(&[at("2", &settled), at("1", &[])]), "the replica was never consistent");
         assert!(may_change_lane_count(&[at("2", &settled)]) && may_change_lane_count(&[]));
     }
 
@@ -199,7 +202,7 @@ mod tests {
     fn replaced_data_always_causes_a_resync() {
         let replaced = |lane: &[(&str, Position)]| {
             let mut lane = scoped(lane);
-            lane.advance(&StreamMark::Replaced.id(), &Position::End);
+            lane.advance(&CheckpointEntry::Replaced.id(), &Position::End);
             lane
         };
         let whole = [("!snapshot/3", Position::End), ("!loaded", Position::End)];

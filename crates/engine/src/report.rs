@@ -41,11 +41,11 @@ impl LaneReport {
             empty: 0,
             too_large: 0,
             malformed: 0,
-            changes: counter!(names::CHANGES, "stream" => stream.clone()),
-            commits: counter!(names::COMMITS, "stream" => stream.clone()),
-            bytes: counter!(names::BYTES, "stream" => stream.clone()),
-            retries: counter!(names::RETRIES, "stream" => stream.clone()),
-            split: counter!(names::SPLIT, "stream" => stream.clone()),
+            changes: counter!(names::CHANGES, "pipeline" => stream.clone()),
+            commits: counter!(names::COMMITS, "pipeline" => stream.clone()),
+            bytes: counter!(names::BYTES, "pipeline" => stream.clone()),
+            retries: counter!(names::RETRIES, "pipeline" => stream.clone()),
+            split: counter!(names::SPLIT, "pipeline" => stream.clone()),
             stream,
         }
     }
@@ -53,7 +53,7 @@ impl LaneReport {
     /// Reports that the lane has sent a commit.
     pub fn sent(&self, commit: &Commit) {
         let (stream, lane) = (self.stream.as_str(), self.lane);
-        tracing::trace!(stream, lane, number = commit.number, changes = commit.changes.len(), "commit sent");
+        tracing::trace!(pipeline = stream, lane, number = commit.number, changes = commit.changes.len(), "commit sent");
     }
 
     /// Reports that the sink has applied a commit.
@@ -64,11 +64,11 @@ impl LaneReport {
             self.bytes.increment(commit.changes.bytes() as u64);
         }
         if self.no_longer_refused() {
-            tracing::info!(stream = self.stream, lane = self.lane, "the destination accepts commits again");
+            tracing::info!(pipeline = self.stream, lane = self.lane, "the destination accepts commits again");
         }
         let (stream, lane, number, changes) = (self.stream.as_str(), self.lane, commit.number, commit.changes.len());
         // Positions of a walk are keys, which may contain tokens. So only the source's own positions are logged.
-        tracing::trace!(stream, lane, number, changes, upto = %commit.upto.tail(), "commit landed");
+        tracing::trace!(pipeline = stream, lane, number, changes, upto = %commit.upto.tail(), "commit landed");
     }
 
     /// Reports items that are left out because the sink cannot hold them.
@@ -92,7 +92,7 @@ impl LaneReport {
     pub fn split(&self, partition: &PartitionId, at: &Position) {
         self.split.increment(1);
         tracing::warn!(
-            stream = self.stream, lane = self.lane, %partition, %at,
+            pipeline = self.stream, lane = self.lane, %partition, %at,
             "a source transaction is larger than the destination accepts in one commit; writing it in parts"
         );
     }
@@ -104,7 +104,7 @@ impl LaneReport {
         self.status.update(|status| status.refusal = Some(format!("the destination did not accept a commit: {error}")));
         if should_log(attempt) {
             tracing::warn!(
-                stream = self.stream, lane = self.lane, attempt, ?pause, %error,
+                pipeline = self.stream, lane = self.lane, attempt, ?pause, %error,
                 "the destination did not accept a commit; retrying"
             );
         }
@@ -113,7 +113,7 @@ impl LaneReport {
     /// Reports that the process stops although the sink has not accepted the last commits.
     pub fn gave_up(&self) {
         tracing::warn!(
-            stream = self.stream,
+            pipeline = self.stream,
             lane = self.lane,
             "stopping although the destination did not accept the last commits; the next start reads their changes \
              again"
@@ -145,7 +145,7 @@ fn should_log(failures: u32) -> bool {
 pub fn attempt_ended(stream: &str, error: &Error, failures: u32, pause: Duration) {
     if should_log(failures) {
         tracing::warn!(
-            stream, ?pause, %error,
+            pipeline = stream, ?pause, %error,
             "the pipeline was interrupted; starting again from the destination's checkpoint"
         );
     }
@@ -153,38 +153,50 @@ pub fn attempt_ended(stream: &str, error: &Error, failures: u32, pause: Duration
 
 /// Reports that a pipeline could not list or copy objects, and retries.
 pub fn objects_failed(stream: &str, error: &Error, failures: u32) {
-    counter!(names::RETRIES, "stream" => stream.to_owned()).increment(1);
+    counter!(names::RETRIES, "pipeline" => stream.to_owned()).increment(1);
     if should_log(failures) {
-        tracing::warn!(stream, %error, "objects could not be copied; retrying");
+        tracing::warn!(pipeline = stream, %error, "objects could not be copied; retrying");
     }
 }
 
 /// Reports that `side`, the source or the destination, answers again after it was silent for the time `away`.
 pub fn answers_again(stream: &str, side: &str, away: Duration) {
-    tracing::info!(stream, seconds = away.as_secs(), "the {side} answers again");
+    tracing::info!(pipeline = stream, seconds = away.as_secs(), "the {side} answers again");
 }
 
 /// Reports a gap: the source has lost changes that the sink lacks.
 pub fn gap_opened(stream: &str, reason: &str) {
-    counter!(names::GAPS, "stream" => stream.to_owned()).increment(1);
-    tracing::error!(stream, reason, "gap: the copy lacks changes that the source no longer sends; starting a resync");
+    counter!(names::GAPS, "pipeline" => stream.to_owned()).increment(1);
+    tracing::error!(
+        pipeline = stream,
+        reason,
+        "gap: the replica lacks changes that the source no longer sends; starting a resync"
+    );
 }
 
 /// Reports that the source was pinned for a new generation, which is a first copy or a resync.
 pub fn pinned(stream: &str, generation: u64, resync: bool, pin: &Checkpoint) {
-    tracing::info!(stream, generation, heal = resync, %pin, "recorded the source's position");
+    tracing::info!(pipeline = stream, generation, resync, %pin, "recorded the source's position");
 }
 
 /// Reports that the first copy is complete.
 pub fn loaded(stream: &str, rows: u64, bytes: u64) {
-    tracing::info!(stream, rows, bytes, "the first copy is complete; following the source");
+    tracing::info!(pipeline = stream, rows, bytes, "the initial snapshot is complete; following the source");
 }
 
 /// Reports the result of a finished comparison of both stores.
 pub fn compared(stream: &str, tally: &Tally) {
     let Tally { compared, missing, different, extra, kept } = *tally;
-    counter!(names::REPAIRED, "stream" => stream.to_owned()).increment(tally.repaired());
-    tracing::info!(stream, compared, missing, different, extra, kept, "compared both sides and corrected the copy");
+    counter!(names::REPAIRED, "pipeline" => stream.to_owned()).increment(tally.repaired());
+    tracing::info!(
+        pipeline = stream,
+        compared,
+        missing,
+        different,
+        extra,
+        kept,
+        "compared both sides and corrected the replica"
+    );
 }
 
 /// Warns that a resync has kept rows that only the sink has. Another program may own them, or the source may have
@@ -192,7 +204,7 @@ pub fn compared(stream: &str, tally: &Tally) {
 pub fn kept(stream: &str, kept: u64) {
     if kept > 0 {
         tracing::warn!(
-            stream,
+            pipeline = stream,
             kept,
             "driftless kept rows that only the destination has; the source may have removed some of them during the \
              gap; to remove them all, set `prune: true` and run `driftless verify --repair`"
@@ -203,33 +215,33 @@ pub fn kept(stream: &str, kept: u64) {
 /// Warns that the destination holds another writer's data, and that `force` allows the stream to overwrite it.
 pub fn written_over(stream: &str) {
     tracing::warn!(
-        stream,
-        "the destination holds data that this stream did not write; `force` is set, so driftless overwrites items with \
-         the same keys, which may include a cluster's certificate authorities"
+        pipeline = stream,
+        "the destination holds data that this pipeline did not write; `force` is set, so driftless overwrites items \
+         with the same keys, which may include a cluster's certificate authorities"
     );
 }
 
 /// Reports that another process owns the stream, so that this one stands by.
 pub fn standing_by(stream: &str, owner: &str, takeover: Duration) {
     tracing::warn!(
-        stream,
+        pipeline = stream,
         owner,
-        "another process owns this stream; standing by; this process takes over if the owner is silent for {} s",
+        "another process owns this pipeline; standing by; this process takes over if the owner is silent for {} s",
         takeover.as_secs_f64()
     );
 }
 
 /// Reports that this process has claimed the stream.
 pub fn claimed(stream: &str, epoch: u64) {
-    tracing::info!(stream, epoch, "claimed the pipeline");
+    tracing::info!(pipeline = stream, epoch, "claimed the pipeline");
 }
 
 /// Reports that the sink has become consistent, or no longer is.
 pub fn consistency(stream: &str, consistent: bool) {
     if consistent {
-        tracing::info!(stream, "the copy is consistent");
+        tracing::info!(pipeline = stream, "the replica is consistent");
     } else {
-        tracing::warn!(stream, "the copy is not consistent");
+        tracing::warn!(pipeline = stream, "the replica is not consistent");
     }
 }
 
@@ -254,12 +266,12 @@ impl Gauges {
     pub fn new(stream: &str) -> Self {
         let stream = stream.to_owned();
         // Create the counter now: monitoring sees no increase in a counter that first appears with its first gap.
-        counter!(names::GAPS, "stream" => stream.clone()).increment(0);
+        counter!(names::GAPS, "pipeline" => stream.clone()).increment(0);
         Self {
-            consistent: gauge!(names::CONSISTENT, "stream" => stream.clone()),
-            lag_seconds: gauge!(names::LAG_SECONDS, "stream" => stream.clone()),
-            epoch: gauge!(names::EPOCH, "stream" => stream.clone()),
-            rows: gauge!(names::WALK_ROWS, "stream" => stream),
+            consistent: gauge!(names::CONSISTENT, "pipeline" => stream.clone()),
+            lag_seconds: gauge!(names::LAG_SECONDS, "pipeline" => stream.clone()),
+            epoch: gauge!(names::EPOCH, "pipeline" => stream.clone()),
+            rows: gauge!(names::WALK_ROWS, "pipeline" => stream),
         }
     }
 }

@@ -12,7 +12,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use driftless_core::error::{Fault, Result};
-use driftless_core::model::{Checkpoint, Position, StreamRecord, Table, WalkId};
+use driftless_core::model::{Checkpoint, PipelineRecord, Position, Table, WalkId};
 use driftless_core::source::Tail;
 use driftless_core::telemetry::waits::waiting;
 use tokio::sync::mpsc;
@@ -35,7 +35,7 @@ const RANGES_MAX: usize = 64;
 /// position, sets `gap` for the next session. Sets `made_progress` once the sink is consistent.
 pub(crate) async fn run(
     pipeline: &Pipeline,
-    record: Option<StreamRecord>,
+    record: Option<PipelineRecord>,
     gap: &mut Option<Gap>,
     repairs: &mut mpsc::Receiver<RepairRequest>,
     made_progress: &mut bool,
@@ -137,7 +137,7 @@ async fn run_phases(
 }
 
 /// Runs one session of `clone`, which copies the source once and does not follow it.
-pub(crate) async fn run_once(pipeline: &Pipeline, record: Option<StreamRecord>) -> Result<Copied> {
+pub(crate) async fn run_once(pipeline: &Pipeline, record: Option<PipelineRecord>) -> Result<Copied> {
     let (mut claimed, lanes) = ClaimedLanes::claim(pipeline, record).await?;
     let mut result = pipeline.unless_stopped(Box::pin(copy_once::run(&mut claimed, &lanes))).await;
     if result.as_ref().is_err_and(|error| error.fault() == Fault::Stopped) && pipeline.is_stopping() {
@@ -163,7 +163,7 @@ async fn pin(
         claimed.mark(std::slice::from_ref(&scope), &[]).await?;
     }
     let pin = if generation == 1 { pipeline.source.pin() } else { pipeline.source.repin() };
-    let pin = waiting("the source to keep its changes for this stream", pin).await?;
+    let pin = waiting("the source to keep its changes for this pipeline", pin).await?;
     let tables = waiting(TABLES, pipeline.source_store.tables()).await?;
     let walk = WalkId::Snapshot(generation);
     let mut upto = vec![(walk.id(), Position::Start), (scope, Position::End)];

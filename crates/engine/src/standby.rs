@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use driftless_core::model::{Activity, Owner, StreamRecord};
+use driftless_core::model::{Activity, Owner, PipelineRecord};
 
 /// Watches the sink's record of one stream.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ impl Standby {
 
     /// Returns whether the process `owner` may claim the stream now. If not, another process may still own the stream:
     /// ask again later. `record` is the sink's record at the time `now`. With `takeover` the process never waits.
-    pub fn may_claim(&mut self, record: Option<&StreamRecord>, owner: &Owner, takeover: bool, now: Duration) -> bool {
+    pub fn may_claim(&mut self, record: Option<&PipelineRecord>, owner: &Owner, takeover: bool, now: Duration) -> bool {
         let Some(record) = record else { return true };
         if record.owner == *owner || takeover {
             return true;
@@ -46,9 +46,9 @@ mod tests {
 
     use super::*;
 
-    fn record(owner: &str, number: u64) -> StreamRecord {
-        StreamRecord {
-            format: StreamRecord::FORMAT,
+    fn record(owner: &str, number: u64) -> PipelineRecord {
+        PipelineRecord {
+            format: PipelineRecord::FORMAT,
             owner: Owner(owner.into()),
             scope: Scope { layout: String::new(), extent: String::new(), lanes: 1 },
             foreign: false,
@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn heartbeat_or_claim_keeps_a_standby_waiting() {
         let (us, seconds) = (Owner("us".into()), Duration::from_secs);
-        let lane = |epoch, number, heartbeat| StreamRecord {
+        let lane = |epoch, number, heartbeat| PipelineRecord {
             lanes: vec![LaneRecord { epoch, number, heartbeat, ..LaneRecord::default() }],
             ..record("them", 0)
         };

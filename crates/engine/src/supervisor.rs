@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::StreamRecord;
-use driftless_core::telemetry::waits::{of_stream, waiting};
+use driftless_core::model::PipelineRecord;
+use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use futures_util::FutureExt as _;
 use tokio::sync::mpsc;
 
@@ -30,7 +30,7 @@ impl Pipeline {
                 never = self.track_silence() => match never {},
             }
         };
-        let result = of_stream(self.settings.stream.as_str().into(), work).await;
+        let result = of_pipeline(self.settings.stream.as_str().into(), work).await;
         let result = match result {
             Err(error) if error.fault() == Fault::Stopped && self.is_stopping() => Ok(()),
             Err(error) if error.fault() == Fault::Stopped => Err(unexpected_stop()),
@@ -51,7 +51,7 @@ impl Pipeline {
     /// Copies everything once, removes the sink's rows that the source does not have, and ends. Returns `None` if the
     /// pipeline was told to stop first.
     pub async fn run_once(&self) -> Result<Option<Copied>> {
-        of_stream(self.settings.stream.as_str().into(), self.retry_clone()).await
+        of_pipeline(self.settings.stream.as_str().into(), self.retry_clone()).await
     }
 
     async fn retry_clone(&self) -> Result<Option<Copied>> {
@@ -153,12 +153,12 @@ impl Pipeline {
     }
 
     /// Waits until this process may claim the stream. Returns the stream's record.
-    async fn wait_until_claimable(&self) -> Result<Option<StreamRecord>> {
+    async fn wait_until_claimable(&self) -> Result<Option<PipelineRecord>> {
         let mut standby = Standby::new(self.settings.timing.limits.takeover);
         let mut reported = false;
         loop {
             let record = self.status.confirmed(self.clock.now(), self.sink.inspect(&self.settings.stream));
-            let record = waiting("the destination to say who owns the stream", record).await?;
+            let record = waiting("the destination to say who owns the pipeline", record).await?;
             let settings = &self.settings;
             self.refuse_if_superseded(record.as_ref())?;
             if standby.may_claim(record.as_ref(), &settings.owner, settings.permissions.takeover, self.clock.now()) {
@@ -190,7 +190,7 @@ impl Pipeline {
     /// Fails if the destination already has a stream of this name from another source. Call it before this process
     /// becomes a standby, or takes over. Otherwise two pipelines with the same name would keep taking the stream from each
     /// other. If the source does not answer, the check passes.
-    async fn refuse_name_clash(&self, record: Option<&StreamRecord>) -> Result<()> {
+    async fn refuse_name_clash(&self, record: Option<&PipelineRecord>) -> Result<()> {
         let refused = tokio::select! {
             biased;
             refused = preflight::refuse_other_source(self, record) => refused.map(drop),
@@ -206,19 +206,19 @@ impl Pipeline {
         if error.fault() != Fault::Fenced || owned {
             return error;
         }
-        Error::transient("cannot take over the stream: another process claimed it first").because(error)
+        Error::transient("cannot take over the pipeline: another process claimed it first").because(error)
     }
 
     /// Fails if this process owned the stream, and another process has claimed it since. The last session may have
     /// ended without noticing that.
-    fn refuse_if_superseded(&self, record: Option<&StreamRecord>) -> Result<()> {
+    fn refuse_if_superseded(&self, record: Option<&PipelineRecord>) -> Result<()> {
         let ours = self.status.get().epoch;
         if ours == 0 {
             return Ok(());
         }
         let Some(record) = record else {
             return Err(Error::config(format!(
-                "cannot continue stream {}: its record is gone from the destination, because an operator removed the \
+                "cannot continue pipeline {}: its record is gone from the destination, because an operator removed the \
                  record or emptied the destination; driftless writes nothing more there; to copy everything again, \
                  start `run` again",
                 self.settings.stream
@@ -228,7 +228,7 @@ impl Pipeline {
         if epoch <= ours || record.owner == self.settings.owner {
             return Ok(());
         }
-        Err(Error::fenced(format!("cannot continue stream {}: another process has claimed it", self.settings.stream)))
+        Err(Error::fenced(format!("cannot continue pipeline {}: another process has claimed it", self.settings.stream)))
     }
 
     async fn pause(&self, pause: Duration) -> Result<()> {

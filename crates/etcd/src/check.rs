@@ -157,7 +157,7 @@ async fn check_prefix(reader: &Reader) -> Result<Option<Finding>> {
         "`prefix` {prefix:?} does not end with `/`, so it also covers {count} keys that only begin with the same \
          characters; in a destination, driftless deletes those that the source lacks"
     );
-    Ok((count > 0).then(|| Finding::warning(what, "end `prefix` with `/`, unless you want these keys in the copy")))
+    Ok((count > 0).then(|| Finding::warning(what, "end `prefix` with `/`, unless you want these keys in the replica")))
 }
 
 /// Estimates how many seconds of history the cluster keeps, at the current write rate. Returns `None` if the cluster

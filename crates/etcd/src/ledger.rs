@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use driftless_core::conditional::StoredStream;
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::{Takeover, refuse_other_format, slot_of};
-use driftless_core::model::{Checkpoint, Claim, LaneRecord, Owner, PartitionId, Scope, StreamId, StreamRecord};
+use driftless_core::model::{Checkpoint, Claim, LaneRecord, Owner, PartitionId, PipelineId, PipelineRecord, Scope};
 use etcd_client::proto::PbKeyValue;
 use serde::{Deserialize, Serialize};
 
@@ -57,7 +57,7 @@ impl Stream {
     pub fn after(claim: &Claim, takeover: &Takeover, prefix: &str, division: u64) -> Self {
         let Scope { layout, extent, lanes } = claim.scope.clone();
         let (owner, prefix) = (claim.owner.0.clone(), prefix.to_owned());
-        let (format, foreign, floor) = (StreamRecord::FORMAT, takeover.foreign, takeover.floor);
+        let (format, foreign, floor) = (PipelineRecord::FORMAT, takeover.foreign, takeover.floor);
         Self { format, owner, layout, extent, lanes, foreign, prefix, division, floor }
     }
 }
@@ -104,7 +104,7 @@ pub fn streams() -> Vec<u8> {
 
 impl Names {
     /// Builds the keys of this stream.
-    pub fn new(stream: &StreamId) -> Self {
+    pub fn new(stream: &PipelineId) -> Self {
         // Ordinary stream names need no escaping.
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         let escape = |c: char| if plain(c) { c.to_string() } else { format!("%{:X}", u32::from(c)) };
@@ -159,7 +159,7 @@ impl Names {
         let lane = |lane: u16| claimed.get(&lane).map_or_else(|| unclaimed.clone(), Lane::record);
         let lanes_now = (0..lanes).map(lane).collect();
         let (owner, scope) = (Owner(owner), Scope { layout, extent, lanes });
-        let record_now = StreamRecord { format, owner, scope, foreign, lanes: lanes_now };
+        let record_now = PipelineRecord { format, owner, scope, foreign, lanes: lanes_now };
         let own = Own { revision: record.mod_revision, division };
         Ok(Some(StoredStream { record: record_now, target: prefix, floor, own }))
     }
@@ -244,7 +244,7 @@ pub fn text(number: u64) -> Vec<u8> {
 
 /// Encodes `value` as JSON.
 pub fn json(value: &impl Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec(value).map_err(|_| Error::bug("cannot encode the record of a stream as JSON"))
+    serde_json::to_vec(value).map_err(|_| Error::bug("cannot encode the record of a pipeline as JSON"))
 }
 
 /// Encodes a whole checkpoint as JSON.
@@ -278,7 +278,7 @@ fn under(rest: &str) -> Vec<u8> {
 }
 
 fn broken() -> Error {
-    Error::corrupt("cannot decode a stream's record: a key under `/driftless/` is damaged, or not from driftless")
+    Error::corrupt("cannot decode a pipeline's record: a key under `/driftless/` is damaged, or not from driftless")
 }
 
 #[cfg(test)]
@@ -307,7 +307,7 @@ mod tests {
 
     #[test]
     fn record_keys_and_values_are_stable() {
-        let names = Names::new(&StreamId::new("a-b/c"));
+        let names = Names::new(&PipelineId::new("a-b/c"));
         let text = |key: Vec<u8>| String::from_utf8(key).unwrap();
         assert_eq!(text(names.stream()), "/driftless/stream/a-b%2Fc");
         assert_eq!(text(names.base()), "/driftless/base/a-b%2Fc");
@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     fn only_lanes_of_the_current_division_are_read() {
-        let names = Names::new(&StreamId::new("s"));
+        let names = Names::new(&PipelineId::new("s"));
         let partitions = (0..40).map(|n| PartitionId::new(format!("p/\u{e9}\"{n}")));
         let checkpoint: Checkpoint = partitions.map(|p| (p, Position::at([0, 255, b'"']).plus(3))).collect();
         let (new, old) = (names.lane(3, 1), names.lane(2, 0));

@@ -93,7 +93,7 @@ fn check_contents(folder: &Path, keys: &Keys, expected: Expected) -> Option<Find
                 Level::Warning,
                 format!("the journal is damaged at its end: {error}"),
                 "nothing to do: `run` removes the damaged part and reads it again from the source; if the source no \
-                 longer has it, `run` resyncs the copy",
+                 longer has it, `run` resyncs the replica",
             ),
             _ => Finding::new(Level::Error, error.to_string(), ""),
         });

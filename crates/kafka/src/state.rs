@@ -12,8 +12,8 @@ use base64::engine::general_purpose::STANDARD;
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::refuse_other_format;
 use driftless_core::model::{
-    Checkpoint, LaneRecord, Micros, Owner, PartitionId, Position, Scope, StreamId, StreamMark, StreamRecord, Table,
-    WalkId,
+    Checkpoint, CheckpointEntry, LaneRecord, Micros, Owner, PartitionId, PipelineId, PipelineRecord, Position, Scope,
+    Table, WalkId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -105,11 +105,11 @@ impl State {
     }
 
     /// Returns the record of `stream`; `None` if `stream` does not write this topic.
-    pub(crate) fn record(&self, stream: &StreamId) -> Result<Option<StreamRecord>> {
+    pub(crate) fn record(&self, stream: &PipelineId) -> Result<Option<PipelineRecord>> {
         let Some(own) = self.stream.as_ref().filter(|own| own.name == stream.as_str()) else { return Ok(None) };
         let positions = own.checkpoint.iter().map(|(name, at)| Ok((PartitionId::new(name.as_str()), at.parse()?)));
         let checkpoint = positions.collect::<Result<_>>()?;
-        Ok(Some(StreamRecord {
+        Ok(Some(PipelineRecord {
             format: self.format,
             owner: Owner(own.owner.clone()),
             scope: Scope { layout: own.layout.clone(), extent: own.extent.clone(), lanes: 1 },
@@ -123,11 +123,12 @@ impl State {
         let Some(stream) = &mut self.stream else { return };
         stream.number = number;
         stream.checkpoint = checkpoint.iter().map(|(name, at)| (name.to_string(), at.to_string())).collect();
-        let has = |is_match: fn(StreamMark<'_>) -> bool| {
+        let has = |is_match: fn(CheckpointEntry<'_>) -> bool| {
             checkpoint.marks().any(|(mark, at)| is_match(mark) && *at == Position::End)
         };
-        self.is_whole = has(|mark| matches!(mark, StreamMark::Settled(_) | StreamMark::Walk(WalkId::Clone(_))))
-            && !has(|mark| mark == StreamMark::Replaced);
+        self.is_whole =
+            has(|mark| matches!(mark, CheckpointEntry::Settled(_) | CheckpointEntry::Walk(WalkId::Clone(_))))
+                && !has(|mark| mark == CheckpointEntry::Replaced);
     }
 
     /// Returns the name of a partition in checkpoints.
@@ -188,13 +189,16 @@ mod tests {
 
     #[test]
     fn a_topic_is_whole_only_while_the_capture_is_consistent() {
-        let is_whole = |marks: &[StreamMark<'_>]| {
+        let is_whole = |marks: &[CheckpointEntry<'_>]| {
             let mut state = State { stream: Some(Stream::default()), is_whole: true, ..State::default() };
             state.advance(1, &marks.iter().map(|mark| (mark.id(), Position::End)).collect());
             state.is_whole
         };
-        assert!(is_whole(&[StreamMark::Settled(2)]) && is_whole(&[StreamMark::Walk(WalkId::Clone(1))]));
-        assert!(!is_whole(&[StreamMark::Loaded]) && !is_whole(&[StreamMark::Settled(2), StreamMark::Replaced]));
+        assert!(is_whole(&[CheckpointEntry::Settled(2)]) && is_whole(&[CheckpointEntry::Walk(WalkId::Clone(1))]));
+        assert!(
+            !is_whole(&[CheckpointEntry::Loaded])
+                && !is_whole(&[CheckpointEntry::Settled(2), CheckpointEntry::Replaced])
+        );
     }
 
     #[test]

@@ -109,7 +109,7 @@ impl Store for KafkaStore {
     fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
         Box::pin(async move {
             let what = "the topic no longer has this table";
-            let gone = || Error::position_lost(format!("cannot continue the copy of {name}: {what}"));
+            let gone = || Error::position_lost(format!("cannot continue the replica of {name}: {what}"));
             self.ranges(1).await?.into_iter().find(|range| range.name == name).ok_or_else(gone)
         })
     }

@@ -20,7 +20,7 @@ pub mod teleport;
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Claim, Finding, LaneRecord, StreamId, StreamRecord, Table};
+use driftless_core::model::{Claim, Finding, LaneRecord, PipelineId, PipelineRecord, Table};
 use driftless_core::sink::{Limits, Sink, Writer};
 use driftless_core::source::Fut;
 use driftless_core::store::Store;
@@ -79,7 +79,7 @@ impl Sink for PgSink {
         self.destination.attach_source(source);
     }
 
-    fn inspect<'a>(&'a self, stream: &'a StreamId) -> Fut<'a, Option<StreamRecord>> {
+    fn inspect<'a>(&'a self, stream: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
         self.watched("the destination's records", async move {
             let session = self.spare.borrow(Session::open(&self.destination), |session| &session.client).await?;
             ledger::inspect(&session.client, stream).await.inspect(|_| session.give_back())
@@ -93,7 +93,7 @@ impl Sink for PgSink {
         })
     }
 
-    fn heartbeat<'a>(&'a self, stream: &'a StreamId, lane: u16, epoch: u64) -> Fut<'a, ()> {
+    fn heartbeat<'a>(&'a self, stream: &'a PipelineId, lane: u16, epoch: u64) -> Fut<'a, ()> {
         Box::pin(self.heartbeats.send(&self.destination, stream, lane, epoch))
     }
 
@@ -113,7 +113,7 @@ impl Sink for PgSink {
         self.watched("the destination to build keys and indexes", build::settle(&self.destination, tables))
     }
 
-    fn forget<'a>(&'a self, stream: &'a StreamId, seen: &'a StreamRecord) -> Fut<'a, ()> {
+    fn forget<'a>(&'a self, stream: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
         Box::pin(forget::forget(&self.destination, stream, seen))
     }
 }

@@ -105,7 +105,7 @@ pub fn sink(options: &Options) -> Vec<Finding> {
 fn check_durability(options: &Options, found: &mut Vec<Finding>) {
     if matches!(options.sync, Sync::Off) {
         found.push(Finding::warning(
-            "`sync` is OFF: a power cut can damage the copy, or lose changes that the source no longer keeps",
+            "`sync` is OFF: a power cut can damage the replica, or lose changes that the source no longer keeps",
             "remove `sync`",
         ));
     }
@@ -115,7 +115,7 @@ fn check_durability(options: &Options, found: &mut Vec<Finding>) {
             "remove `journal`, or set it to WAL",
         )),
         Some(Journal::Memory) => found.push(Finding::warning(
-            "`journal` is MEMORY: a crash in the middle of a commit can damage the copy",
+            "`journal` is MEMORY: a crash in the middle of a commit can damage the replica",
             "remove `journal`, or set it to WAL",
         )),
         _ => {}

@@ -13,7 +13,7 @@ use driftless_core::ledger::{
     CommitState, LaneState, refuse_other_format, {self},
 };
 use driftless_core::model::{
-    Checkpoint, Claim, LaneRecord, Owner, PartitionId, Position, Scope, StreamId, StreamMark, StreamRecord,
+    Checkpoint, CheckpointEntry, Claim, LaneRecord, Owner, PartitionId, PipelineId, PipelineRecord, Position, Scope,
 };
 use rusqlite::{Connection, OptionalExtension, Params, params};
 
@@ -28,8 +28,8 @@ pub(crate) struct Lane {
 }
 
 /// Reads the record of a stream, if there is one.
-pub fn inspect(connection: &Connection, stream: &StreamId) -> Result<Option<StreamRecord>> {
-    let attempt = format!("read the record of stream {stream}");
+pub fn inspect(connection: &Connection, stream: &PipelineId) -> Result<Option<PipelineRecord>> {
+    let attempt = format!("read the record of pipeline {stream}");
     let first: Option<u16> = connection
         .query_row("select min(lane) from driftless_lane where stream = ?1", [stream.as_str()], |row| row.get(0))
         .map_err(|error| fault(&attempt, error))?;
@@ -48,7 +48,7 @@ pub fn inspect(connection: &Connection, stream: &StreamId) -> Result<Option<Stre
         });
     }
     let Lane { owner, scope, foreign, .. } = head;
-    Ok(Some(StreamRecord { format: StreamRecord::FORMAT, owner: Owner(owner), scope, foreign, lanes }))
+    Ok(Some(PipelineRecord { format: PipelineRecord::FORMAT, owner: Owner(owner), scope, foreign, lanes }))
 }
 
 /// Claims one lane: fails if the claim is not allowed, else raises the lane's epoch and returns its record.
@@ -74,7 +74,8 @@ pub fn claim(connection: &Connection, claim: &Claim) -> Result<LaneRecord> {
                on conflict do update set epoch = epoch + 1, owner = excluded.owner, extent = excluded.extent, \
                format = excluded.format, is_foreign = max(is_foreign, excluded.is_foreign)";
     let Scope { layout, extent, lanes } = &claim.scope;
-    let values = params![stream, claim.lane, StreamRecord::FORMAT, claim.owner.0, layout, extent, lanes, claim.foreign];
+    let values =
+        params![stream, claim.lane, PipelineRecord::FORMAT, claim.owner.0, layout, extent, lanes, claim.foreign];
     execute(connection, &attempt, sql, values)?;
     let taken = lane(connection, &claim.stream, claim.lane)?;
     let taken =
@@ -83,12 +84,12 @@ pub fn claim(connection: &Connection, claim: &Claim) -> Result<LaneRecord> {
     Ok(LaneRecord { epoch: taken.epoch, number: taken.number, heartbeat: 0, checkpoint })
 }
 
-/// Adds the mark [`StreamMark::Replaced`] to every lane of every stream. The mark says that the destination has lost
+/// Adds the mark [`CheckpointEntry::Replaced`] to every lane of every stream. The mark says that the destination has lost
 /// its items, but still has the checkpoints.
 pub fn mark_replaced(connection: &Connection) -> Result<()> {
     let text = "insert into driftless_checkpoint (stream, lane, partition, position) \
         select stream, lane, ?1, ?2 from driftless_lane where true on conflict do nothing";
-    let mark = (StreamMark::Replaced.to_string(), Position::End.to_string());
+    let mark = (CheckpointEntry::Replaced.to_string(), Position::End.to_string());
     execute(connection, "record that all items are gone", text, mark).map(drop)
 }
 
@@ -127,7 +128,7 @@ fn divide(connection: &Connection, claim: &Claim, old: u16) -> Result<()> {
     let sql = "insert into driftless_lane (stream, lane, format, owner, layout, extent, lanes, is_foreign, epoch, \
                number) values (?1, ?2, ?3, '', ?4, ?5, ?6, ?7, 0, 0) on conflict do nothing";
     for lane in 0..*lanes {
-        let values = params![stream, lane, StreamRecord::FORMAT, layout, extent, lanes, claim.foreign];
+        let values = params![stream, lane, PipelineRecord::FORMAT, layout, extent, lanes, claim.foreign];
         execute(connection, ATTEMPT, sql, values)?;
         for (partition, position) in passed.iter() {
             move_to(connection, &claim.stream, lane, partition, position)?;
@@ -141,13 +142,13 @@ fn divide(connection: &Connection, claim: &Claim, old: u16) -> Result<()> {
 /// number that the engine has sent to the writer.
 pub fn raise_number(
     connection: &Connection,
-    stream: &StreamId,
+    stream: &PipelineId,
     lane: u16,
     epoch: u64,
     number: u64,
     highest_sent: u64,
 ) -> Result<CommitState> {
-    let attempt = format!("apply commit {number} on lane {lane} of stream {stream}");
+    let attempt = format!("apply commit {number} on lane {lane} of pipeline {stream}");
     let bug = |what: &str| Error::bug(format!("cannot {attempt}: {what}"));
     let before = number.checked_sub(1).ok_or_else(|| bug("commit numbers must start at 1"))?;
     let sql = "update driftless_lane set number = ?4 where stream = ?1 and lane = ?2 and epoch = ?3 and number = ?5";
@@ -167,10 +168,10 @@ pub fn raise_number(
 }
 
 /// Fails if the lane no longer has the epoch `epoch`, because another process has claimed it.
-pub fn still_ours(connection: &Connection, stream: &StreamId, lane: u16, epoch: u64) -> Result<()> {
+pub fn still_ours(connection: &Connection, stream: &PipelineId, lane: u16, epoch: u64) -> Result<()> {
     match self::lane(connection, stream, lane)? {
         Some(found) if found.epoch == epoch => Ok(()),
-        _ => Err(superseded(&format!("write to lane {lane} of stream {stream}"))),
+        _ => Err(superseded(&format!("write to lane {lane} of pipeline {stream}"))),
     }
 }
 
@@ -181,7 +182,7 @@ fn superseded(attempt: &str) -> Error {
 /// Sets the position of one partition in the lane's checkpoint.
 pub fn move_to(
     connection: &Connection,
-    stream: &StreamId,
+    stream: &PipelineId,
     lane: u16,
     partition: &PartitionId,
     position: &Position,
@@ -193,7 +194,7 @@ pub fn move_to(
 }
 
 /// Removes one partition from the lane's checkpoint.
-pub fn forget(connection: &Connection, stream: &StreamId, lane: u16, partition: &PartitionId) -> Result<()> {
+pub fn forget(connection: &Connection, stream: &PipelineId, lane: u16, partition: &PartitionId) -> Result<()> {
     let sql = "delete from driftless_checkpoint where stream = ?1 and lane = ?2 and partition = ?3";
     execute(connection, "forget a partition", sql, params![stream.as_str(), lane, partition.as_str()]).map(drop)
 }
@@ -204,8 +205,8 @@ pub fn execute(connection: &Connection, attempt: &str, sql: &str, values: impl P
     changed.map_err(|error| fault(attempt, error))
 }
 
-fn lane(connection: &Connection, stream: &StreamId, lane: u16) -> Result<Option<Lane>> {
-    let attempt = format!("read the record of lane {lane} of stream {stream}");
+fn lane(connection: &Connection, stream: &PipelineId, lane: u16) -> Result<Option<Lane>> {
+    let attempt = format!("read the record of lane {lane} of pipeline {stream}");
     let failed = |error| fault(&attempt, error);
     let sql = "select owner, layout, extent, lanes, is_foreign, epoch, number, format from driftless_lane \
                where stream = ?1 and lane = ?2";
@@ -223,8 +224,8 @@ fn lane(connection: &Connection, stream: &StreamId, lane: u16) -> Result<Option<
     }
 }
 
-fn checkpoint(connection: &Connection, stream: &StreamId, lane: u16) -> Result<Checkpoint> {
-    let attempt = format!("read the checkpoint of lane {lane} of stream {stream}");
+fn checkpoint(connection: &Connection, stream: &PipelineId, lane: u16) -> Result<Checkpoint> {
+    let attempt = format!("read the checkpoint of lane {lane} of pipeline {stream}");
     let failed = |error| fault(&attempt, error);
     let mut statement = connection
         .prepare_cached("select partition, position from driftless_checkpoint where stream = ?1 and lane = ?2")

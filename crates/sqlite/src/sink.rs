@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::refuse_if_claimed;
-use driftless_core::model::{Claim, Finding, LaneRecord, StreamId, StreamRecord, Table};
+use driftless_core::model::{Claim, Finding, LaneRecord, PipelineId, PipelineRecord, Table};
 use driftless_core::sink::{Limits, Sink, Writer};
 use driftless_core::source::Fut;
 use rusqlite::{Connection, TransactionBehavior};
@@ -55,7 +55,7 @@ impl Sink for SqliteSink {
         Limits { changes: 16_384, bytes: 16 << 20, stage: true, in_flight: 2 }
     }
 
-    fn inspect<'a>(&'a self, stream: &'a StreamId) -> Fut<'a, Option<StreamRecord>> {
+    fn inspect<'a>(&'a self, stream: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
         let (options, stream) = (Arc::clone(&self.options), stream.clone());
         Box::pin(blocking(move || {
             let Some(reader) = locate(&options, Role::Sink)? else { return Ok(None) };
@@ -80,7 +80,7 @@ impl Sink for SqliteSink {
     fn preflight<'a>(&'a self, claim: &'a Claim, _tables: &'a [Arc<Table>], _load: bool) -> Fut<'a, Vec<Finding>> {
         let (options, claim) = (Arc::clone(&self.options), claim.clone());
         Box::pin(blocking(move || {
-            let attempt = format!("claim stream {}", claim.stream);
+            let attempt = format!("claim pipeline {}", claim.stream);
             let Some(reader) = locate(&options, Role::Sink)? else { return Ok(Vec::new()) };
             reader.read(&attempt, |view| {
                 if schema::has_ours(view.connection).map_err(|error| fault("look for driftless' tables", error))? {
@@ -91,7 +91,7 @@ impl Sink for SqliteSink {
         }))
     }
 
-    fn forget<'a>(&'a self, stream: &'a StreamId, seen: &'a StreamRecord) -> Fut<'a, ()> {
+    fn forget<'a>(&'a self, stream: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
         let (options, stream, seen) = (Arc::clone(&self.options), stream.clone(), seen.clone());
         Box::pin(blocking(move || forget(&options, &stream, &seen)))
     }
@@ -99,11 +99,11 @@ impl Sink for SqliteSink {
 
 /// Removes the record of a stream. If that was the last record, also drops driftless' own tables. `seen` is the record
 /// that the caller read earlier: fails if a process has claimed a lane since then.
-fn forget(options: &Options, stream: &StreamId, seen: &StreamRecord) -> Result<()> {
+fn forget(options: &Options, stream: &PipelineId, seen: &PipelineRecord) -> Result<()> {
     if locate(options, Role::Sink)?.is_none() {
         return Ok(());
     }
-    let attempt = format!("forget stream {stream}");
+    let attempt = format!("forget pipeline {stream}");
     let failed = |error| fault(&attempt, error);
     let mut connection = connect(options, &attempt)?;
     let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(failed)?;

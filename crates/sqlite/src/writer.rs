@@ -22,7 +22,7 @@ use crossbeam_channel::{Receiver, Sender};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::failpoint;
 use driftless_core::ledger::CommitState;
-use driftless_core::model::{Changes, Checkpoint, Claim, Commit, LaneRecord, Op, StreamId};
+use driftless_core::model::{Changes, Checkpoint, Claim, Commit, LaneRecord, Op, PipelineId};
 use driftless_core::sink::Writer;
 use driftless_core::source::Fut;
 use rusqlite::types::{Null, ToSqlOutput};
@@ -108,7 +108,7 @@ impl Writer for SqliteWriter {
 /// The thread's side of a lane's writer.
 struct WriterThread {
     options: Arc<Options>,
-    stream: StreamId,
+    stream: PipelineId,
     lane: u16,
     epoch: u64,
     /// The highest commit number that this writer was given.
@@ -152,7 +152,7 @@ impl WriterThread {
     fn commit(&mut self, commit: &Commit) -> Result<()> {
         if let Some(broken) = self.failed_commit.filter(|&broken| broken != commit.number) {
             return Err(Error::transient(format!(
-                "cannot apply commit {} on lane {} of stream {}: commit {broken} has not been applied yet",
+                "cannot apply commit {} on lane {} of pipeline {}: commit {broken} has not been applied yet",
                 commit.number, self.lane, self.stream
             )));
         }
@@ -247,7 +247,7 @@ impl WriterThread {
     }
 
     fn execute(&self, sql: &str) -> Result<()> {
-        let attempt = format!("run `{sql}` on lane {} of stream {}", self.lane, self.stream);
+        let attempt = format!("run `{sql}` on lane {} of pipeline {}", self.lane, self.stream);
         self.connected()?.execute_batch(sql).map_err(|error| fault(&attempt, error))
     }
 

@@ -85,17 +85,19 @@ impl Contents {
     /// Returns the reasons why no auth server may start on this store.
     pub fn refusals(&self) -> Vec<String> {
         if self.cluster.is_empty() {
-            return vec!["the copy has no cluster name, so an auth server would begin a new cluster there".to_owned()];
+            return vec![
+                "the replica has no cluster name, so an auth server would begin a new cluster there".to_owned(),
+            ];
         }
         let own = |kind: &str| self.authorities.iter().find(|one| one.kind == kind && one.cluster == self.cluster);
         let refusal = |kind: &&str| match own(kind) {
             None => Some(format!(
-                "the copy lacks the {kind} authority of {}, so an auth server would make a new one and refuse \
-                 every client",
+                "the replica lacks the {kind} authority of {}, so an auth server would make a new one and refuse every \
+                 client",
                 self.cluster
             )),
             Some(Authority { keys: Keys::Missing, .. }) => {
-                Some(format!("the copy has the {kind} authority of {} without its private keys", self.cluster))
+                Some(format!("the replica has the {kind} authority of {} without its private keys", self.cluster))
             }
             Some(_) => None,
         };

@@ -18,8 +18,8 @@ use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::guard::{CheckpointEdit, Guard};
 use driftless_core::model::{
-    Batch, Checkpoint, Item, Micros, Op, PartitionId, Position, Promotion, Slice, StreamId, StreamMark, StreamRecord,
-    time,
+    Batch, Checkpoint, CheckpointEntry, Item, Micros, Op, PartitionId, PipelineId, PipelineRecord, Position, Promotion,
+    Slice, time,
 };
 use driftless_core::pages::Pages;
 use driftless_core::source::Fut;
@@ -110,7 +110,7 @@ pub struct ClusterStore {
 /// What a [`ClusterGuard`] reads.
 pub struct Watched {
     /// The stream that writes to the destination.
-    pub stream: StreamId,
+    pub stream: PipelineId,
     /// The destination, for its promotion record.
     pub sink: SinkEndpoint,
     /// The source, opened as a destination, if it can have a promotion record.
@@ -142,12 +142,12 @@ impl ClusterGuard {
     }
 
     /// Loads the source's heartbeats that earlier sessions have saved in the stream's record.
-    fn recall(&self, record: Option<&StreamRecord>) {
+    fn recall(&self, record: Option<&PipelineRecord>) {
         let mut seen = self.seen();
         let lanes = record.iter().flat_map(|record| &record.lanes);
         for (mark, position) in lanes.flat_map(|lane| lane.checkpoint.marks()) {
             let until = position.boundary().and_then(|at| std::str::from_utf8(at).ok()?.parse().ok());
-            if let (StreamMark::Heartbeat(server), Some(until)) = (mark, until) {
+            if let (CheckpointEntry::Heartbeat(server), Some(until)) = (mark, until) {
                 seen.learn(server, until);
             }
         }
@@ -294,7 +294,7 @@ fn name(heartbeat: &Heartbeat) -> String {
 
 impl Guard for ClusterGuard {
     /// The error is transient if the guard needs the source's heartbeats to decide, and the source does not answer.
-    fn before_claim<'a>(&'a self, record: Option<&'a StreamRecord>) -> Fut<'a, ()> {
+    fn before_claim<'a>(&'a self, record: Option<&'a PipelineRecord>) -> Fut<'a, ()> {
         self.recall(record);
         self.range.lock().take();
         self.check()
@@ -337,8 +337,8 @@ impl Guard for ClusterGuard {
         }
         let newest = seen.source.values().max().copied().unwrap_or_default();
         seen.source.retain(|_, until| *until + 2 * VALID > newest);
-        let is_gone = |name: &&PartitionId| match StreamMark::of(name) {
-            Some(StreamMark::Heartbeat(server)) => !seen.source.contains_key(server),
+        let is_gone = |name: &&PartitionId| match CheckpointEntry::of(name) {
+            Some(CheckpointEntry::Heartbeat(server)) => !seen.source.contains_key(server),
             _ => false,
         };
         let forget: Vec<_> = routed.iter().map(|(name, _)| name).filter(is_gone).cloned().collect();
@@ -346,7 +346,7 @@ impl Guard for ClusterGuard {
         let marks = seen
             .source
             .iter()
-            .map(|(server, until)| (StreamMark::Heartbeat(server).id(), Position::at(format!("{until:016}"))));
+            .map(|(server, until)| (CheckpointEntry::Heartbeat(server).id(), Position::at(format!("{until:016}"))));
         let upto: Vec<_> = marks.filter(|(name, until)| routed.get(name) < until).collect();
         (!forget.is_empty() || !upto.is_empty()).then_some((forget, upto))
     }
@@ -404,10 +404,10 @@ mod tests {
             ("nothing is there", &[], None, &[], None),
             ("a server that the source does not have", &[("a", 101)], None, &[("b", 500)], Some("a")),
             ("its last heartbeat expired", &[("a", 100)], None, &[], None),
-            ("a copy", &[("a", 101)], None, &[("a", 101)], None),
+            ("a replica", &[("a", 101)], None, &[("a", 101)], None),
             ("an older copy, the newer one is on its way", &[("a", 101)], None, &[("a", 400)], None),
             ("a server that moved from the source to the destination", &[("a", 102)], None, &[("a", 101)], Some("a")),
-            ("a copy beside a running server", &[("a", 101), ("b", 300)], None, &[("a", 101)], Some("b")),
+            ("a replica beside a running server", &[("a", 101), ("b", 300)], None, &[("a", 101)], Some("b")),
             ("the newest is named", &[("a", 101), ("c", 300), ("b", 200)], None, &[], Some("c")),
             (
                 "our clock is ahead, and the server renewed its heartbeat",

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use driftless_core::error::{Fault, Result};
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Op, Owner, PartitionId, Position, Scope, Steps, StreamId,
-    StreamRecord, Table,
+    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Op, Owner, PartitionId, PipelineId, PipelineRecord,
+    Position, Scope, Steps, Table,
 };
 use driftless_core::pool::Pool;
 use driftless_core::sink::{Sink, Writer};
@@ -33,7 +33,7 @@ pub struct Rig {
     pub sink: Arc<dyn Sink>,
     pub sink_store: Arc<dyn Store>,
     /// The stream's name. It must be unique where several sinks store their stream records together.
-    pub stream: StreamId,
+    pub stream: PipelineId,
     /// Commits these writes as one transaction at the source, with the backend's own tools.
     pub write: Box<WriteAtOnce>,
     /// Reduces a body to what a sink of this backend can hold: some cannot keep the revision of another backend.
@@ -77,7 +77,7 @@ impl Rig {
         Ok(claimed)
     }
 
-    async fn record(&self) -> StreamRecord {
+    async fn record(&self) -> PipelineRecord {
         self.sink.inspect(&self.stream).await.unwrap().expect("the stream was claimed")
     }
 
@@ -110,8 +110,8 @@ impl Rig {
 }
 
 /// A unique stream name.
-pub fn stream() -> StreamId {
-    StreamId::new("conformance")
+pub fn stream() -> PipelineId {
+    PipelineId::new("conformance")
 }
 
 /// Reads a whole store, range by range in small pages. Every key must come once and in order.
@@ -378,7 +378,7 @@ pub async fn inspect_claims_nothing(rig: Rig) {
         writer.commit(commit(n, &[], at(n as u32))).await.unwrap();
     }
     assert_eq!(rig.record().await.owner, Owner("test".into()));
-    assert!(rig.sink.inspect(&StreamId::new("another")).await.unwrap().is_none());
+    assert!(rig.sink.inspect(&PipelineId::new("another")).await.unwrap().is_none());
 }
 
 pub async fn commit_is_atomic(rig: Rig) {
@@ -589,7 +589,7 @@ pub async fn a_heartbeat_of_an_older_epoch_changes_nothing(rig: Rig) {
     assert_ne!(rig.record().await.activity(), before, "a claim changes the activity");
     let before = rig.record().await;
     rig.sink.heartbeat(&rig.stream, 0, old.epoch).await.unwrap();
-    rig.sink.heartbeat(&StreamId::new("another"), 0, new.epoch).await.unwrap();
+    rig.sink.heartbeat(&PipelineId::new("another"), 0, new.epoch).await.unwrap();
     rig.sink.heartbeat(&rig.stream, 7, new.epoch).await.unwrap();
     assert_eq!(rig.record().await, before);
     writer.commit(commit(1, &[], at(1))).await.unwrap();
@@ -640,7 +640,10 @@ pub async fn a_forgotten_stream_leaves_its_data_and_nothing_else(rig: Rig) {
     drop(writer);
     let rows = rig.sink_rows().await;
     for _ in 0..2 {
-        rig.sink.forget(&rig.stream, &StreamRecord { ..rig_record(&rig).await.unwrap_or(old.clone()) }).await.unwrap();
+        rig.sink
+            .forget(&rig.stream, &PipelineRecord { ..rig_record(&rig).await.unwrap_or(old.clone()) })
+            .await
+            .unwrap();
         assert_eq!(rig_record(&rig).await, None);
         assert_eq!(rig.sink_rows().await, rows);
     }
@@ -652,7 +655,7 @@ pub async fn a_forgotten_stream_leaves_its_data_and_nothing_else(rig: Rig) {
 pub async fn only_one_of_two_concurrent_new_streams_gets_the_sink(rig: Rig) {
     for round in 0..8 {
         let claim = |name| Claim {
-            stream: StreamId::new(format!("{}-{name}-{round}", rig.stream)),
+            stream: PipelineId::new(format!("{}-{name}-{round}", rig.stream)),
             lane: 0,
             owner: Owner("test".into()),
             scope: Scope { layout: "conformance".into(), extent: "all".into(), lanes: 1 },
@@ -667,13 +670,13 @@ pub async fn only_one_of_two_concurrent_new_streams_gets_the_sink(rig: Rig) {
         assert_eq!((won.len(), lost.len()), (1, 1), "round {round}: {taken:?}");
         let (winner, error) = (&won[0].0.stream, lost[0].1.as_ref().unwrap_err());
         assert_eq!(error.fault(), Fault::Config, "{error}");
-        assert!(error.to_string().contains(&format!("stream {winner}")), "{error}");
+        assert!(error.to_string().contains(&format!("pipeline {winner}")), "{error}");
         let seen = rig.sink.inspect(winner).await.unwrap().unwrap();
         rig.sink.forget(winner, &seen).await.unwrap();
     }
 }
 
-async fn rig_record(rig: &Rig) -> Option<StreamRecord> {
+async fn rig_record(rig: &Rig) -> Option<PipelineRecord> {
     rig.sink.inspect(&rig.stream).await.unwrap()
 }
 

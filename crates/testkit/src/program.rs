@@ -254,7 +254,7 @@ impl Site {
     /// Waits until the destination is consistent and has everything that the source had at the time of the call.
     pub fn until_caught_up(&self, patience: Duration) -> Value {
         let fresh = self.fresh_head();
-        self.until("the copy has caught up", patience, |status| has_passed(status, fresh))
+        self.until("the replica has caught up", patience, |status| has_passed(status, fresh))
     }
 }
 

@@ -111,7 +111,7 @@ fn leaks_finds_each_encoding_of_a_secret_and_ignores_harmless_text() {
     }
     for fine in [
         "planted-canary",
-        "stream=planted-canary epoch=1",
+        "pipeline=planted-canary epoch=1",
         "connect to PostgreSQL at 127.0.0.1:5432: check the user and the password",
         "in the connection string, set sslmode=verify-full, and sslrootcert=<file> or sslrootcert=system",
         "it must be a PostgreSQL connection string such as postgresql://user@host/database",

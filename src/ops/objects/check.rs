@@ -91,7 +91,7 @@ async fn cost(route: &ObjectRoute) -> Result<Vec<Finding>> {
     }
     let (at_least, listed, missing) = (if is_counted { "" } else { "at least " }, &tally.listed, &tally.missing);
     let mut what = format!(
-        "the source has {at_least}{} objects; the copy lacks {at_least}{} of them, with {:.1} MiB",
+        "the source has {at_least}{} objects; the replica lacks {at_least}{} of them, with {:.1} MiB",
         listed.objects,
         missing.objects,
         missing.bytes as f64 / f64::from(1 << 20)

@@ -137,7 +137,8 @@ impl ObjectRoute {
         let (sink, source) = (&self.copier.sink, &self.pipeline.src);
         let is_empty = tally.listed.objects == 0 && source.layout != Layout::Raw;
         if is_empty && sink.exists().await? && sink.list("", "").try_next().await?.is_some() {
-            let what = "it is empty, but the copy holds objects; check `uri` and `layout`, and whether it is mounted";
+            let what =
+                "it is empty, but the replica holds objects; check `uri` and `layout`, and whether it is mounted";
             return Err(Error::refused(format!("cannot copy from {source}: {what}")));
         }
         Ok(())
@@ -166,8 +167,8 @@ impl ObjectRoute {
 /// Counts objects, or lines of a log, that have arrived in the destination.
 fn count(stream: &str, status: &Shared, changes: u64, bytes: u64) {
     status.update(|status| status.changes += changes);
-    counter!(names::CHANGES, "stream" => stream.to_owned()).increment(changes);
-    counter!(names::BYTES, "stream" => stream.to_owned()).increment(bytes);
+    counter!(names::CHANGES, "pipeline" => stream.to_owned()).increment(changes);
+    counter!(names::BYTES, "pipeline" => stream.to_owned()).increment(bytes);
 }
 
 /// Returns a sentence that names the objects that differ, and says what to do. Returns `None` if none differ.

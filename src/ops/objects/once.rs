@@ -48,7 +48,7 @@ async fn copy_alone(route: &ObjectRoute) -> Result<Tally> {
 pub async fn copy(route: &ObjectRoute) -> Result<Copied> {
     let (name, begun) = (route.pipeline.name.clone(), Instant::now());
     let tally = copy_alone(route).await?;
-    route.warnings(&tally).iter().for_each(|warning| tracing::warn!(stream = name, "{warning}"));
+    route.warnings(&tally).iter().for_each(|warning| tracing::warn!(pipeline = name, "{warning}"));
     if let Some(difference) = difference(&tally) {
         return Err(Error::rejected(format!("cannot copy {name}: {difference}")));
     }
@@ -198,7 +198,7 @@ pub async fn promote(route: &ObjectRoute, answer: &Result<()>, dry_run: bool) ->
     });
     receipt.warnings.extend(route.warnings(&tally).into_iter().chain(difference(&tally)));
     if !is_whole && route.copier.layout == Layout::Athena {
-        let what = "the copy may lack files written in the last hour for days before yesterday";
+        let what = "the replica may lack files written in the last hour for days before yesterday";
         receipt.warnings.push(what.to_owned());
     }
     if !is_whole && !dry_run {

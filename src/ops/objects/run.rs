@@ -230,15 +230,18 @@ impl Follower<'_> {
     /// Reports a full listing. `warnings` has the warnings of the previous listing, which are not logged again.
     fn report_listing(&self, tally: &Tally, warnings: &mut Vec<String>) {
         let stream = &self.route.pipeline.name;
-        counter!(names::LISTINGS, "stream" => stream.clone()).increment(1);
-        gauge!(names::REWRITTEN, "stream" => stream.clone()).set(tally.rewritten.objects as f64);
+        counter!(names::LISTINGS, "pipeline" => stream.clone()).increment(1);
+        gauge!(names::REWRITTEN, "pipeline" => stream.clone()).set(tally.rewritten.objects as f64);
         if self.route.copier.layout != Layout::AuditLog {
             let (objects, copied) = (tally.listed.objects, tally.missing.objects);
-            tracing::info!(stream, objects, copied, "listed both sides and copied the missing objects");
+            tracing::info!(pipeline = stream, objects, copied, "listed both sides and copied the missing objects");
         }
         self.route.status.update(|status| status.left_out = tally.left_out.objects);
         let known = std::mem::replace(warnings, self.route.warnings(tally));
-        warnings.iter().filter(|one| !known.contains(one)).for_each(|warning| tracing::warn!(stream, "{warning}"));
+        warnings
+            .iter()
+            .filter(|one| !known.contains(one))
+            .for_each(|warning| tracing::warn!(pipeline = stream, "{warning}"));
         self.show_problem(difference(tally));
     }
 
@@ -246,7 +249,7 @@ impl Follower<'_> {
     fn show_problem(&self, problem: Option<String>) {
         let before = self.route.status.update(|status| std::mem::replace(&mut status.problem, problem.clone()));
         if let Some(problem) = problem.filter(|problem| Some(problem) != before.as_ref()) {
-            tracing::error!(stream = self.route.pipeline.name, "{problem}");
+            tracing::error!(pipeline = self.route.pipeline.name, "{problem}");
         }
     }
 
@@ -273,7 +276,7 @@ impl Follower<'_> {
         if copied.is_err() || check.failures > 0 {
             self.route.status.update(|status| status.refusal = copied.as_ref().err().map(ToString::to_string));
         }
-        self.route.warnings(&tally).iter().for_each(|warning| tracing::warn!(stream, "{warning}"));
+        self.route.warnings(&tally).iter().for_each(|warning| tracing::warn!(pipeline = stream, "{warning}"));
         if let Some(difference) = difference(&tally) {
             self.show_problem(Some(difference));
         }

@@ -7,7 +7,7 @@ use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::Result;
 use driftless_core::guard::Guard;
 use driftless_core::model::{
-    Changes, Commit, Layout, Owner, PartitionId, Position, Row, StreamId, StreamMark, StreamRecord,
+    Changes, CheckpointEntry, Commit, Layout, Owner, PartitionId, PipelineId, PipelineRecord, Position, Row,
 };
 use driftless_core::pages;
 use driftless_core::sink::Sink;
@@ -40,14 +40,14 @@ impl PastRun<'_> {
     pub(super) async fn refuse_live(&self, route: &Route) -> Result<Option<Arc<dyn Guard>>> {
         let Some(guard) = route.guard() else { return Ok(None) };
         // Heartbeats on the destination may be copies that the pipeline itself made.
-        let own = route.sink.sink.inspect(&StreamId::new(self.configured.name.as_str())).await?;
+        let own = route.sink.sink.inspect(&PipelineId::new(self.configured.name.as_str())).await?;
         guard.before_claim(own.as_ref()).await.map_err(|error| error.during(self.attempt()))?;
         Ok(Some(Arc::new(guard)))
     }
 
     /// Returns a fact if the destination is the configured pipeline's copy, or holds another cluster.
     async fn contents(&self, route: &Route) -> Result<Option<Fact>> {
-        let own = route.sink.sink.inspect(&StreamId::new(self.configured.name.as_str())).await?;
+        let own = route.sink.sink.inspect(&PipelineId::new(self.configured.name.as_str())).await?;
         if own.as_ref().is_some_and(follows) {
             return Ok(Some(Fact::OwnReplica(self.configured.name.clone())));
         }
@@ -91,19 +91,19 @@ impl PastRun<'_> {
     /// # Errors
     /// When the destination cannot be written.
     pub(super) async fn mark_replica(&self, sink: &dyn Sink, owner: &Owner) -> Result<()> {
-        let stream = StreamId::new(self.configured.name.as_str());
+        let stream = PipelineId::new(self.configured.name.as_str());
         let Some(record) = sink.inspect(&stream).await?.filter(follows) else { return Ok(()) };
-        if record.lanes.iter().all(|lane| lane.checkpoint.names(&StreamMark::Replaced.id())) {
+        if record.lanes.iter().all(|lane| lane.checkpoint.names(&CheckpointEntry::Replaced.id())) {
             return Ok(());
         }
         tracing::warn!(
-            %stream,
+            pipeline = %stream,
             "writing the journal's data over this replica; the next `run` compares the replica with its source and \
              corrects the replica"
         );
         for claim in owner::claims(&stream, &record, owner) {
             let (known, mut writer) = sink.claim(&claim).await?;
-            let upto = [(StreamMark::Replaced.id(), Position::End)].into_iter().collect();
+            let upto = [(CheckpointEntry::Replaced.id(), Position::End)].into_iter().collect();
             let commit = Commit { number: known.number + 1, changes: Changes::default(), forget: Vec::new(), upto };
             writer.commit(Arc::new(commit)).await?;
         }
@@ -112,7 +112,7 @@ impl PastRun<'_> {
 }
 
 /// Returns whether a stream has begun to copy its source.
-fn follows(record: &StreamRecord) -> bool {
+fn follows(record: &PipelineRecord) -> bool {
     plan::generation(&[record.frontier()]) > 0
 }
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use driftless_core::endpoint::SourceEndpoint;
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Checkpoint, Micros, PartitionId, Position, StreamId, Table};
+use driftless_core::model::{Checkpoint, Micros, PartitionId, PipelineId, Position, Table};
 use driftless_core::store::Store;
 use driftless_engine::pipeline::Mode;
 use driftless_engine::status::Shared;
@@ -33,7 +33,7 @@ pub(super) struct PastRun<'c> {
     /// `replay` or `restore`.
     pub(super) verb: &'static str,
     pub(super) log: Log,
-    pub(super) stream: StreamId,
+    pub(super) stream: PipelineId,
     /// Whether the user passed `--force`.
     pub(super) force: bool,
     /// Whether the destination may already hold data.
@@ -127,7 +127,7 @@ impl<'c> PastRun<'c> {
             )));
         }
         let may_hold_data = force || verb == "replay";
-        Ok(Self { config, configured, verb, log, stream: StreamId::new(name), force, may_hold_data })
+        Ok(Self { config, configured, verb, log, stream: PipelineId::new(name), force, may_hold_data })
     }
 
     /// Returns the name of the operation, for errors.
@@ -192,7 +192,7 @@ impl<'c> PastRun<'c> {
             let _owned = self.own()?;
             sink.forget(&self.stream, &record).await?;
             self.unregister().await;
-            tracing::warn!(stream = %self.stream, "abandoning the unfinished restore or replay at the destination");
+            tracing::warn!(pipeline = %self.stream, "abandoning the unfinished restore or replay at the destination");
             return Ok(None);
         }
         let Some((covers, under)) = covered else {

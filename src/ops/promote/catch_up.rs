@@ -155,10 +155,11 @@ async fn wait_and_verify(
     receipt: &mut Receipt,
 ) -> Result<()> {
     let (local, limits) = (Local::new(&config.state_dir, &pipeline.name), &config.timing.limits);
-    let arrived = waiting("the last changes to arrive in the copy", wait_for_goal(&local, status, goal, limits)).await;
+    let arrived =
+        waiting("the last changes to arrive in the replica", wait_for_goal(&local, status, goal, limits)).await;
     if receipt.source == Source::Lost {
         if let Err(error) = arrived {
-            receipt.warnings.push(format!("the last changes of the journal are not in the copy: {error}"));
+            receipt.warnings.push(format!("the last changes of the journal are not in the replica: {error}"));
         }
         return Ok(());
     }
@@ -181,18 +182,19 @@ async fn wait_and_verify(
         }
     };
     if verified.left_out > 0 {
-        receipt.warnings.push(format!("the copy lacks {} items that its store cannot hold", verified.left_out));
+        receipt.warnings.push(format!("the replica lacks {} items that its store cannot hold", verified.left_out));
     }
     if !verified.equal {
         return Err(Error::config(format!(
-            "{}: the copy differs from the source (items: {}); stop any auth server that still writes to the \
-             source, and correct the copy with `driftless verify --repair`",
+            "{}: the replica differs from the source (items: {}); stop any auth server that still writes to the \
+             source, and correct the replica with `driftless verify --repair`",
             pipeline.name,
             verified.missing + verified.extra + verified.different + verified.unsettled
         )));
     }
     let goal = Goal::Head(status.get().heads + 2);
-    waiting("the last changes to arrive in the copy", wait_for_goal(&local, status, &goal, &config.timing.limits)).await
+    waiting("the last changes to arrive in the replica", wait_for_goal(&local, status, &goal, &config.timing.limits))
+        .await
 }
 
 /// Waits until `goal` is reached.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Claim, Micros, Owner, Promotion, StreamId};
+use driftless_core::model::{Claim, Micros, Owner, PipelineId, Promotion};
 use driftless_core::sink::Sink;
 use driftless_core::source::Fut;
 use driftless_engine::pipeline::Demote;
@@ -112,7 +112,8 @@ impl Demote for Marks {
             if source.is_none() && !known.is_live() {
                 return Ok(());
             }
-            let changed = || Error::transient("cannot record that the destination is a copy: a mark has just changed");
+            let changed =
+                || Error::transient("cannot record that the destination is a replica: a mark has just changed");
             match decide(known.mark.as_ref(), source.and_then(|source| source.mark).as_ref(), self.overwrites) {
                 Demotion::Needless => Ok(()),
                 // The guard has admitted the session, so it has seen other marks. Let it decide again.
@@ -150,7 +151,7 @@ fn decide(known: Option<&Promotion>, source: Option<&Promotion>, overwrites: boo
 /// Where a store keeps its mark.
 struct Place {
     store: Arc<dyn Sink>,
-    stream: StreamId,
+    stream: PipelineId,
 }
 
 /// A store's promotion mark, as read from its record.
@@ -198,17 +199,17 @@ mod tests {
         let (ended, ends) = (|at, id| Some(Promotion::ended(at, id)), |at, id| Write(Promotion::ended(at, id)));
         let cases = [
             ("nothing was ever promoted", None, None, false, Needless),
-            ("a copy of a promoted store", None, live(5, ours), false, ends(5, ours)),
+            ("a replica of a promoted store", None, live(5, ours), false, ends(5, ours)),
             ("the same at the next start", ended(5, ours), live(5, ours), false, Needless),
             ("failback into a store that was lost", live(3, ours), live(5, ours), false, ends(5, ours)),
             ("the source was promoted earlier", live(5, ours), live(3, ours), false, Forbidden),
             ("the source was never promoted", live(5, ours), None, false, Forbidden),
-            ("the source is a copy again", live(3, ours), ended(5, ours), false, Forbidden),
+            ("the source is a replica again", live(3, ours), ended(5, ours), false, Forbidden),
             ("another cluster was promoted later", live(3, ours), live(5, theirs), false, Forbidden),
             ("both clusters are unknown", live(3, None), live(5, None), false, Forbidden),
             ("the user overwrites a live store", live(5, ours), live(3, theirs), true, ends(5, theirs)),
             ("the user overwrites an unreadable mark", live(0, None), None, true, ends(1, None)),
-            ("an old copy is filled with other data", ended(5, ours), None, false, ends(5, None)),
+            ("an old replica is filled with other data", ended(5, ours), None, false, ends(5, None)),
         ];
         for (what, known, source, overwrites, expected) in cases {
             assert_eq!(decide(known.as_ref(), source.as_ref(), overwrites), expected, "{what}");

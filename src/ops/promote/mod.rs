@@ -14,7 +14,7 @@ use std::time::Instant;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
-use driftless_core::model::{Layout, Micros, Promotion, StreamRecord, time};
+use driftless_core::model::{Layout, Micros, PipelineRecord, Promotion, time};
 use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_engine::reason::Reason;
 use driftless_objects::layout::Layout as ObjectLayout;
@@ -39,7 +39,7 @@ pub mod mark;
 pub mod seal;
 
 /// The warning for a copy that is complete, but may be out of date.
-const STALE: &str = "no pipeline kept this copy up to date: it has the state of its last `clone` or `restore`";
+const STALE: &str = "no pipeline kept this replica up to date: it has the state of its last `clone` or `restore`";
 
 /// Whether the source answers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -143,14 +143,14 @@ pub async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
         None if is_lost && is_cluster => receipt.warnings.push(STALE.to_owned()),
         _ => {
             let why: Reasons = view.reasons.iter().filter(|one| **one != Reason::Incomplete).cloned().collect();
-            receipt.refusals.push(format!("the copy is not complete: {why}"));
+            receipt.refusals.push(format!("the replica is not complete: {why}"));
         }
     }
     if is_lost && seen.is_run_elsewhere(&route, route.timing.limits.long_owner_watch()).await? {
         let why = "a driftless process on another machine runs this pipeline; run `promote` there";
         receipt.refusals.push(why.to_owned());
     }
-    let frontier = record.as_ref().map(StreamRecord::frontier).unwrap_or_default();
+    let frontier = record.as_ref().map(PipelineRecord::frontier).unwrap_or_default();
     if is_lost && let Some(folder) = shared::turned_off_ahead(config, pipeline, &frontier) {
         receipt.refusals.push(format!(
             "the journal {} is turned off, and is ahead of the replica; set `enabled: true` in `journal` to apply \
@@ -238,11 +238,11 @@ fn check_filters(pipeline: &Pipeline, receipt: &mut Receipt) {
     let Rules { include, exclude, drop, profile, rename, replace } = &pipeline.rules;
     if profile.is_some() || !rename.is_empty() || !replace.is_empty() {
         let what =
-            "the pipeline changes items (`profile`, `rename` or `replace`), so the copy cannot replace the source";
+            "the pipeline changes items (`profile`, `rename` or `replace`), so the replica cannot replace the source";
         receipt.refusals.push(what.to_owned());
     }
     if !include.is_empty() || !exclude.is_empty() || drop.iter().any(|class| *class != Class::Presence) {
-        let what = "the copy lacks the items that the pipeline leaves out (`include`, `exclude` or `drop`)";
+        let what = "the replica lacks the items that the pipeline leaves out (`include`, `exclude` or `drop`)";
         receipt.warnings.push(what.to_owned());
     }
 }
@@ -298,8 +298,8 @@ pub fn refuse_two_copies_of_a_cluster(config: &Config) -> Result<()> {
         let is_twin = |name: &&String| **name != one.name && config.pipelines.iter().any(|two| two.name == **name);
         if let Some(twin) = one.shares.iter().find(is_twin) {
             return Err(Error::config(format!(
-                "cannot promote {}: {twin} is another copy of the same cluster, and only one copy may become the live \
-                 store; choose one with `-p`",
+                "cannot promote {}: {twin} is another replica of the same cluster, and only one replica may become the \
+                 live store; choose one with `-p`",
                 one.name
             )));
         }
@@ -329,7 +329,7 @@ async fn servers(route: &Route) -> Result<Vec<String>> {
 
 /// Returns the time up to which the copy has every change of a lost source, or `None` if it is unknown. The time comes
 /// from the process that ran on this machine, or else from the newest heartbeat in the copy.
-async fn complete_until(route: &Route, record: Option<&StreamRecord>) -> Result<Option<Micros>> {
+async fn complete_until(route: &Route, record: Option<&PipelineRecord>) -> Result<Option<Micros>> {
     let is_ours = record.is_some_and(|record| owner::peek(&route.local).as_ref() == Some(&record.owner));
     match (route.local.complete().filter(|_| is_ours), route.guard()) {
         (None, Some(guard)) => guard.last_heartbeat().await,

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::failpoint;
-use driftless_core::model::{Level, Owner, StreamRecord};
+use driftless_core::model::{Level, Owner, PipelineRecord};
 use futures_util::future::try_join_all;
 
 use crate::config::{Config, Pipeline};
@@ -84,7 +84,7 @@ impl LockedCopy<'_> {
     async fn refuse_returned_source(&self) -> Result<()> {
         let head = tokio::time::timeout(self.route.timing.limits.lost_source, status::head(&self.route));
         if self.receipt.source == Source::Lost && matches!(head.await, Ok(Ok(_))) {
-            let why = "the source answers again, so it is not lost; to promote the copy anyway, repeat `promote`";
+            let why = "the source answers again, so it is not lost; to promote the replica anyway, repeat `promote`";
             return Err(Error::transient(format!("{}: {why}", self.pipeline.name)));
         }
         Ok(())
@@ -108,7 +108,7 @@ impl LockedCopy<'_> {
         if record.is_some_and(|record| !status::is_copied_once(&record) && !was_consistent(&record.frontier())) {
             // The source came back in the meantime, and a resync has begun.
             return Err(Error::transient(format!(
-                "{name}: a resync is correcting the copy; wait until it is complete"
+                "{name}: a resync is correcting the replica; wait until it is complete"
             )));
         }
         Ok(())
@@ -146,7 +146,7 @@ pub async fn drop_slot(config: &Config, pipeline: &Pipeline, route: &Route, sour
 
 /// Claims every lane of a stream, so that no earlier process can commit any more. Returns the stream's record, or
 /// `None` if there is none.
-async fn fence(route: &Route, owner: &Owner) -> Result<Option<StreamRecord>> {
+async fn fence(route: &Route, owner: &Owner) -> Result<Option<PipelineRecord>> {
     let (sink, stream) = (&route.sink.sink, &route.stream);
     for _ in 0..TRIES {
         let Some(record) = sink.inspect(stream).await? else { return Ok(None) };

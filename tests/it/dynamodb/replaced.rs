@@ -7,7 +7,7 @@ use driftless_testkit::teleport::{Item, SqliteDb, items, now_us};
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
-const GAP: &str = "gap: the copy lacks changes";
+const GAP: &str = "gap: the replica lacks changes";
 
 /// Replaces the table with another one of the same name, which holds these items. `None` only deletes the table.
 fn replace(sink: &DynamoDb, held: Option<&[Value]>) {

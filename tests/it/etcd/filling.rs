@@ -280,8 +280,10 @@ fn small_transactions_are_atomic_and_oversized_ones_are_counted() {
     assert!(seen.load(Ordering::Relaxed) > 10, "the test looked too rarely to prove anything");
     let split = || {
         let page = driftless_testkit::program::get(listen, "/metrics").unwrap();
-        let line =
-            page.lines().find(|line| line.starts_with("driftless_split_transactions_total{stream=")).map(str::to_owned);
+        let line = page
+            .lines()
+            .find(|line| line.starts_with("driftless_split_transactions_total{pipeline="))
+            .map(str::to_owned);
         line.map_or(0, |line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap())
     };
     assert_eq!(split(), 0);

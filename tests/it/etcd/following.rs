@@ -50,7 +50,7 @@ impl Case {
     }
 
     fn consistent(&self) {
-        self.site.until("the copy is consistent", PATIENCE, |status| status["consistent"] == true);
+        self.site.until("the replica is consistent", PATIENCE, |status| status["consistent"] == true);
     }
 
     /// The number of gaps in the program's log.
@@ -123,7 +123,7 @@ fn a_cluster_is_followed_into_another_one_with_atomic_transactions() {
         );
         let program = site.start("run", &[]);
         change(&source, 1);
-        site.until("the copy is consistent", PATIENCE, |status| status["consistent"] == true);
+        site.until("the replica is consistent", PATIENCE, |status| status["consistent"] == true);
         change(&source, 2);
         settle(&source, || sink.dump(), false);
         let begun = Instant::now();
@@ -157,17 +157,18 @@ fn a_lease_that_is_kept_alive_also_lives_on_in_the_copy() {
         &format!("name: alive-copy\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml()),
     );
     let program = site.start("run", &[]);
-    site.until("the copy is consistent", PATIENCE, |status| status["consistent"] == true);
+    site.until("the replica is consistent", PATIENCE, |status| status["consistent"] == true);
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(pick(45, 120)) {
         let held = sink.dump();
-        let line = held.get(&hex(b"/alive")).unwrap_or_else(|| panic!("the key expired in the copy\n{}", site.log()));
+        let line =
+            held.get(&hex(b"/alive")).unwrap_or_else(|| panic!("the key expired in the replica\n{}", site.log()));
         assert!(line.1.is_some_and(|at| at > now_us()), "the copied key must end in the future: {line:?}");
         std::thread::sleep(Duration::from_millis(200));
     }
     keeper.kill().unwrap();
     keeper.wait().unwrap();
-    until("the key expires in the copy", || !sink.dump().contains_key(&hex(b"/alive")));
+    until("the key expires in the replica", || !sink.dump().contains_key(&hex(b"/alive")));
     assert!(program.stop(PATIENCE).success(), "{}", site.log());
 }
 
@@ -263,7 +264,7 @@ fn a_compacted_history_is_a_gap_and_is_resynced() {
     server.compact();
     assert!(case.has("/gone/and/back"));
     let program = case.site.start("run", &[]);
-    case.site.until("the copy is consistent after the gap", PATIENCE, |status| {
+    case.site.until("the replica is consistent after the gap", PATIENCE, |status| {
         status["consistent"] == true && case.has("/while/away") && !case.has("/gone/and/back")
     });
     case.settle();
@@ -720,7 +721,7 @@ fn another_cluster_at_the_same_address_is_resynced_while_running() {
     case.consistent();
     assert!(case.has("/only/first"));
     way.lead_to(second.port);
-    case.site.until("the copy is resynced", PATIENCE, |_| case.has("/only/second") && !case.has("/only/first"));
+    case.site.until("the replica is resynced", PATIENCE, |_| case.has("/only/second") && !case.has("/only/first"));
     assert!(program.is_running());
     assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
     first.kill();
@@ -744,7 +745,7 @@ fn another_cluster_is_resynced_after_a_restart() {
     // The stream keeps its name, as if its address now led to another cluster.
     case.site.configure(&format!("src: {}\ndst: {dst}\n", other.yaml()));
     let program = case.site.start("run", &[]);
-    until("the copy is resynced", || case.has("/only/second") && !case.has("/only/first"));
+    until("the replica is resynced", || case.has("/only/second") && !case.has("/only/first"));
     assert!(case.site.log().contains("not the cluster that was copied"), "{}", case.site.log());
     assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
     first.stop();

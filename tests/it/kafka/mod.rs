@@ -155,7 +155,7 @@ fn the_partitions_of_a_topic_share_every_kind_of_destination() {
     // The siblings keep other streams out.
     for (_, dst) in &sinks {
         let other = site(&name("other"), &side, dst, "snapshot: diff\n").run("run", &[]);
-        assert!(other.code == Some(2) && other.stderr.contains("belongs to stream"), "{}", other.stderr);
+        assert!(other.code == Some(2) && other.stderr.contains("belongs to pipeline"), "{}", other.stderr);
     }
 }
 

@@ -58,7 +58,7 @@ fn streams_from_and_to_a_server_survive_its_failover() {
     });
     read.put(&item("/lost"));
     source.put(&item("/kept"));
-    reader.wait("the SQLite copy has the item", PATIENCE, || {
+    reader.wait("the SQLite replica has the item", PATIENCE, || {
         copy.query("select count(*) from kv where key = '/lost'") == "1"
     });
     writer.wait("the primary has the item", PATIENCE, || count(primary, &written.name, "/kept") == "1");

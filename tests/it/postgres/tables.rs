@@ -73,7 +73,7 @@ fn changes_of_a_parent_table_do_not_affect_its_children() {
             assert_eq!(sink.run(rows), source.run(rows), "{what}");
         }
     };
-    alike("the copy");
+    alike("the replica");
     source.run("delete from only p where id = 1; update only p set v = 'other' where id = 2; update only p set id = 4 where id = 3");
     source.run("update always set v = '2'; update always set n = default where k = 'a'; update always set k = 'c' where k = 'b'");
     alike("single rows");

@@ -41,7 +41,7 @@ fn a_unique_value_that_moved_during_an_interrupted_copy_is_copied() {
         |granted: &str| sink.run(&format!("select count(*) > 0 from pg_locks where {held} and {granted}")) == "t";
     site.wait("the table is locked", PATIENCE, || locks("mode = 'ShareLock' and granted"));
     let program = site.start("run", &[]);
-    site.wait("the copy waits for the table", PATIENCE, || locks("not granted"));
+    site.wait("the replica waits for the table", PATIENCE, || locks("not granted"));
     program.kill();
     let waiting = format!("pid in (select pid from pg_locks where {held} and not granted)");
     site.wait("no session waits for the lock any more", PATIENCE, || {

@@ -55,7 +55,7 @@ fn route(from: Kind, to: Kind) {
                 });
             }
             running.kill();
-            in_copy += usize::from(!site.log().contains("the copy is consistent"));
+            in_copy += usize::from(!site.log().contains("the replica is consistent"));
         });
     }
     let running = site.start("run", &[]);
@@ -76,8 +76,8 @@ fn route(from: Kind, to: Kind) {
         assert_eq!(sink.schema(), Log::create(to).schema());
     }
     let text = format!(
-        "{from:?}→{to:?}: {count} events, {kills} kills ({in_copy} in the first copy), {seconds:.1} s, {memory} MiB; \
-         verify {:.1} s; searches, indexes and expiry are equal",
+        "{from:?}→{to:?}: {count} events, {kills} kills ({in_copy} in the initial snapshot), {seconds:.1} s, {memory} \
+         MiB; verify {:.1} s; searches, indexes and expiry are equal",
         verified["seconds"].as_f64().unwrap()
     );
     figure("9.4", "audit-events", text.replace("Dynamodb", "dynamodb").replace("Postgresql", "postgresql"));

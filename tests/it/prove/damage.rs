@@ -31,7 +31,7 @@ const BROKEN_OFF: &str = "a gap in the journal";
 /// Logged when a sink reaches damage further back.
 const MET: &str = "the journal is damaged: driftless does not apply the damaged part";
 /// Logged when a stream is resynced.
-const GAP: &str = "gap: the copy lacks changes";
+const GAP: &str = "gap: the replica lacks changes";
 /// An encryption key of 32 bytes.
 const KEY: &str = "6b1d2a5e4c1f4a9e9a550f7c2f7d1b426b1d2a5e4c1f4a9e9a550f7c2f7d1b42";
 
@@ -185,13 +185,13 @@ impl Case {
 
     /// The periods in which a stream had a gap, from its log, in milliseconds since 1970.
     fn gaps(&self, stream: &str) -> Vec<(i64, i64)> {
-        let (log, named) = (self.site.log(), format!("stream=\"{stream}\""));
+        let (log, named) = (self.site.log(), format!("pipeline=\"{stream}\""));
         let (mut found, mut open) = (Vec::new(), None);
         for line in log.lines().filter(|line| line.contains(&named)) {
             let at = || line.split(' ').next().unwrap().parse::<jiff::Timestamp>().unwrap().as_millisecond();
             if line.contains(GAP) {
                 open = open.or_else(|| Some(at()));
-            } else if line.contains("INFO the copy is consistent ") {
+            } else if line.contains("INFO the replica is consistent ") {
                 found.extend(open.take().map(|begin| (begin, at())));
             }
         }

@@ -180,7 +180,7 @@ impl Case {
         self.site
             .wait("the program has claimed", PATIENCE, || self.site.log()[from..].contains("claimed the pipeline"));
         // To wait for `following` would be a claim about speed: on a busy machine, a writer outruns DynamoDB Local.
-        self.site.until("the copy is consistent", PATIENCE, |status| status["consistent"] == true);
+        self.site.until("the replica is consistent", PATIENCE, |status| status["consistent"] == true);
         program
     }
 
@@ -196,7 +196,7 @@ impl Case {
             let (failpoint, n) = if kill == count { ("commit-landed", 1) } else { ("snapshot-page", 2 - kill % 2) };
             self.site.start_until(failpoint, n.into()).kill();
         }
-        assert!(!self.site.log().contains("the copy is consistent"), "the kills came too late\n{}", self.site.log());
+        assert!(!self.site.log().contains("the replica is consistent"), "the kills came too late\n{}", self.site.log());
     }
 
     /// Kills the program while it follows the source: after a commit of which the source knows nothing yet, before one,

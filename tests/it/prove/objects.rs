@@ -51,7 +51,7 @@ fn recordings_survive_crashes_in_little_memory() {
         let ours = timed(&mut |sink| {
             let site = site("rate", &yaml(sink), &[]);
             let running = site.start("run", &[]);
-            site.wait("the copy is complete", PATIENCE, || site.log().contains("listed both sides"));
+            site.wait("the replica is complete", PATIENCE, || site.log().contains("listed both sides"));
             memory = running.peak_memory();
         });
         let version = rclone(&["version"]).lines().next().unwrap().to_owned();
@@ -65,13 +65,13 @@ fn recordings_survive_crashes_in_little_memory() {
         // Crash after a share of the objects, or in the middle of the large one.
         let is_due =
             |copied: Option<u64>| copied > Some(count / (kills + 5)) || begun.elapsed().as_secs() > 4 + kill % 3;
-        site.wait("the copy goes on", PATIENCE, || is_due(site.status()["changes"].as_u64()));
+        site.wait("the replica goes on", PATIENCE, || is_due(site.status()["changes"].as_u64()));
         memory = memory.max(running.peak_memory());
         running.kill();
     }
     let left = count + 2 - fs::read_dir(sink.folder("copy")).unwrap().count() as u64;
     let running = site.start("run", &[]);
-    site.until("the copy is complete", PATIENCE, |status| status["heads"].as_u64() > Some(0));
+    site.until("the replica is complete", PATIENCE, |status| status["heads"].as_u64() > Some(0));
     memory = memory.max(running.peak_memory());
     assert_same(&source.remote("source"), &sink.remote("copy"));
     let (size, memory) = (bytes >> 20, memory >> 20);

@@ -106,7 +106,7 @@ fn page_says_within_two_seconds_what_would_be_lost() {
     let stalled = Instant::now();
     let stalls = worst(&browser, || stalled.elapsed().as_secs_f64());
     server.thaw();
-    site.wait("the copy is current again", PATIENCE, || browser.read().0 < 2.0);
+    site.wait("the replica is current again", PATIENCE, || browser.read().0 < 2.0);
 
     server.kill();
     let died = Instant::now();

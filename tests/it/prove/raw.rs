@@ -66,7 +66,7 @@ fn pgbench_is_replicated_while_it_runs() {
     figure(
         "3.4",
         "pgbench",
-        format!("{transactions} transactions, checksums equal, all {states} states of the copy consistent"),
+        format!("{transactions} transactions, checksums equal, all {states} states of the replica consistent"),
     );
 }
 

@@ -24,7 +24,7 @@ pub use self::writer::{Answer, Lane};
 use crate::backoff::Backoff;
 use crate::error::{Error, Result};
 use crate::ledger::{Takeover, refuse_if_claimed, refuse_neighbours};
-use crate::model::{Claim, Finding, LaneRecord, Layout, StreamId, StreamRecord, Table};
+use crate::model::{Claim, Finding, LaneRecord, Layout, PipelineId, PipelineRecord, Table};
 use crate::sink::{Limits, Sink, Writer};
 use crate::source::Fut;
 
@@ -52,7 +52,7 @@ pub struct Target<'a> {
 /// What a store has recorded about a stream.
 pub struct StoredStream<O> {
     /// The stream's record, in the form that is the same for all backends.
-    pub record: StreamRecord,
+    pub record: PipelineRecord,
     /// The name of the [`Target`] to which the stream writes.
     pub target: String,
     /// The highest epoch of any lane before the lane count last changed. See [`Takeover::floor`].
@@ -89,10 +89,10 @@ pub trait Records: Send + Sync + 'static {
     fn open(&self, create: bool) -> impl Future<Output = Result<()>> + Send;
 
     /// Reads everything that is recorded about `stream`; `None` if there is nothing.
-    fn read(&self, stream: &StreamId) -> impl Future<Output = Result<Option<StoredStream<Self::Own>>>> + Send;
+    fn read(&self, stream: &PipelineId) -> impl Future<Output = Result<Option<StoredStream<Self::Own>>>> + Send;
 
     /// Finds the other streams that write to the same table or prefix as `stream`.
-    fn neighbours(&self, stream: &StreamId) -> impl Future<Output = Result<Neighbours<Self::Proof>>> + Send;
+    fn neighbours(&self, stream: &PipelineId) -> impl Future<Output = Result<Neighbours<Self::Proof>>> + Send;
 
     /// Returns whether the stream's data is gone from the store, while its checkpoint still exists.
     fn is_replaced(&self, own: &Self::Own) -> bool;
@@ -111,13 +111,17 @@ pub trait Records: Send + Sync + 'static {
     /// Increments the heartbeat counter of `lane`. `stored` holds the stream's records as they were read.
     fn heartbeat(
         &self,
-        stream: &StreamId,
+        stream: &PipelineId,
         lane: u16,
         stored: &StoredStream<Self::Own>,
     ) -> impl Future<Output = Result<()>> + Send;
 
     /// Deletes the records of `stream`. Returns false if another process has claimed it since `stored` was read.
-    fn forget(&self, stream: &StreamId, stored: &StoredStream<Self::Own>) -> impl Future<Output = Result<bool>> + Send;
+    fn forget(
+        &self,
+        stream: &PipelineId,
+        stored: &StoredStream<Self::Own>,
+    ) -> impl Future<Output = Result<bool>> + Send;
 
     /// See [`Sink::prepare`].
     fn create_tables(&self, tables: &[Arc<Table>]) -> impl Future<Output = Result<()>> + Send;
@@ -163,8 +167,8 @@ impl<R: Records> ConditionalSink<R> {
         let target = self.records.target();
         if found.target != target.name {
             return Err(Error::config(format!(
-                "cannot {claim}: the stream began with {} {:?}, but is now configured with {:?}; change `{}` back, or \
-                 give this pipeline another name",
+                "cannot {claim}: the pipeline began with {} {:?}, but is now configured with {:?}; change `{}` back, \
+                 or give this pipeline another name",
                 target.noun, found.target, target.name, target.key
             )));
         }
@@ -190,10 +194,10 @@ impl<R: Records> ConditionalSink<R> {
             }
             backoff.wait().await;
         }
-        Err(Error::transient(format!("cannot {claim}: other processes keep changing the record of the stream")))
+        Err(Error::transient(format!("cannot {claim}: other processes keep changing the record of the pipeline")))
     }
 
-    async fn remove(&self, stream: &StreamId, seen: &StreamRecord) -> Result<()> {
+    async fn remove(&self, stream: &PipelineId, seen: &PipelineRecord) -> Result<()> {
         let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
         for _ in 0..TRIES {
             let Some(stored) = self.records.read(stream).await? else { return Ok(()) };
@@ -203,7 +207,7 @@ impl<R: Records> ConditionalSink<R> {
             }
             backoff.wait().await;
         }
-        Err(Error::transient(format!("cannot forget stream {stream}: other processes keep claiming it")))
+        Err(Error::transient(format!("cannot forget pipeline {stream}: other processes keep claiming it")))
     }
 }
 
@@ -212,7 +216,7 @@ impl<R: Records> Sink for ConditionalSink<R> {
         self.records.limits()
     }
 
-    fn inspect<'a>(&'a self, stream: &'a StreamId) -> Fut<'a, Option<StreamRecord>> {
+    fn inspect<'a>(&'a self, stream: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
         Box::pin(async {
             let target = self.records.target();
             let Some(stored) = self.records.read(stream).await? else { return Ok(None) };
@@ -235,7 +239,7 @@ impl<R: Records> Sink for ConditionalSink<R> {
         Box::pin(self.take(claim))
     }
 
-    fn heartbeat<'a>(&'a self, stream: &'a StreamId, lane: u16, epoch: u64) -> Fut<'a, ()> {
+    fn heartbeat<'a>(&'a self, stream: &'a PipelineId, lane: u16, epoch: u64) -> Fut<'a, ()> {
         Box::pin(async move {
             let stored = self.records.read(stream).await?;
             let is_ours = |record: &LaneRecord| record.epoch == epoch;
@@ -259,7 +263,7 @@ impl<R: Records> Sink for ConditionalSink<R> {
         })
     }
 
-    fn forget<'a>(&'a self, stream: &'a StreamId, seen: &'a StreamRecord) -> Fut<'a, ()> {
+    fn forget<'a>(&'a self, stream: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
         Box::pin(self.remove(stream, seen))
     }
 }

@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use super::{Claimed, Records};
 use crate::error::{Error, Fault, Result};
 use crate::ledger::CommitState;
-use crate::model::{Changes, Claim, Commit, StreamId};
+use crate::model::{Changes, Claim, Commit, PipelineId};
 use crate::sink::Writer;
 use crate::source::Fut;
 
@@ -70,7 +70,7 @@ struct ConditionalWriter<R: Records> {
 struct Shared<R: Records> {
     records: Arc<R>,
     lane: R::Lane,
-    stream: StreamId,
+    stream: PipelineId,
     /// The number of the lane.
     number: u16,
     /// The highest commit number that the engine has passed to this writer.
@@ -121,7 +121,7 @@ impl<R: Records> Writer for ConditionalWriter<R> {
             let result = shared.send_until_done(&commit, positions.as_deref(), before).await;
             report.send_replace(Some(result.is_ok()));
             let (number, lane, stream) = (commit.number, shared.number, &shared.stream);
-            result.map_err(|error| error.during(format!("apply commit {number} on lane {lane} of stream {stream}")))
+            result.map_err(|error| error.during(format!("apply commit {number} on lane {lane} of pipeline {stream}")))
         });
         Box::pin(async move {
             let ended = || Err(Error::transient("cannot send a commit: its task ended without a result"));
@@ -149,7 +149,7 @@ impl<R: Records> Shared<R> {
                 Answer::At(number) => number,
                 // The stream's record is gone, too. The next claim finds out why.
                 Answer::Gone if self.records.read(&self.stream).await?.is_none() => {
-                    return Err(Error::new(Fault::StageLost, "the destination has lost the record of the stream"));
+                    return Err(Error::new(Fault::StageLost, "the destination has lost the record of the pipeline"));
                 }
                 Answer::Gone | Answer::Superseded => return Err(Error::fenced("another process has claimed the lane")),
             };

@@ -12,8 +12,8 @@ pub const MAX_CLOCK_SKEW: i64 = 10;
 const MAX_NAMED: usize = 3;
 
 /// What to do if the destination lacks database objects, such as views, which driftless does not copy.
-const LOAD_SCHEMA: &str = "driftless does not copy these; to have them, load the schema before the first copy: \
-                    `pg_dump --schema-only --no-owner SOURCE | psql DESTINATION`";
+const LOAD_SCHEMA: &str = "driftless does not copy these; to have them, load the schema before the initial snapshot: \
+                           `pg_dump --schema-only --no-owner SOURCE | psql DESTINATION`";
 
 /// Facts about one side of a copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -97,7 +97,7 @@ fn expiries(source: &Facts, sink: &Facts) -> Option<Finding> {
         (_, to) => (
             format!(
                 "items expire by attribute `{}` in the destination, but not in the source, so they would vanish only \
-                 from the copy",
+                 from the replica",
                 to.as_deref().unwrap_or_default()
             ),
             "turn that expiry off with `aws dynamodb update-time-to-live`",

@@ -23,7 +23,7 @@ pub use self::registration::{EventCodec, RawConverter, Registration};
 pub use self::settings::{Manage, PipelineOptions, Settings, Side, SourceTraits, settings_of};
 pub use self::topic::{TopicReader, TopicWriter};
 use crate::error::Result;
-use crate::model::{Promotion, StreamId, Table};
+use crate::model::{PipelineId, Promotion, Table};
 use crate::sink::Sink;
 use crate::source::Source;
 use crate::store::Store;
@@ -127,7 +127,7 @@ impl SinkEndpoint {
     }
 
     /// Returns the stream whose record [`SinkEndpoint::promotion`] reads.
-    pub fn promotion_stream(&self) -> StreamId {
+    pub fn promotion_stream(&self) -> PipelineId {
         Promotion::stream(&self.part)
     }
 

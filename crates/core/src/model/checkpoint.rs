@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::model::{PartitionId, Position, StreamMark};
+use crate::model::{CheckpointEntry, PartitionId, Position};
 
 /// Maps partitions to positions. In a sink, everything at or before these positions is durable. In the head of a
 /// source, the positions say how far the source has written. A partition that is missing is at its start.
@@ -76,8 +76,8 @@ impl Checkpoint {
     }
 
     /// Returns the entries that the engine has added to this checkpoint, with their positions.
-    pub fn marks(&self) -> impl Iterator<Item = (StreamMark<'_>, &Position)> {
-        self.0.iter().filter_map(|(partition, position)| Some((StreamMark::of(partition)?, position)))
+    pub fn marks(&self) -> impl Iterator<Item = (CheckpointEntry<'_>, &Position)> {
+        self.0.iter().filter_map(|(partition, position)| Some((CheckpointEntry::of(partition)?, position)))
     }
 
     /// Returns all partitions with their positions, in the order of their names.

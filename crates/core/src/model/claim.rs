@@ -7,9 +7,9 @@ use crate::model::Checkpoint;
 
 /// Name of a stream. The sink stores the checkpoints of a pipeline under this name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct StreamId(Arc<str>);
+pub struct PipelineId(Arc<str>);
 
-impl StreamId {
+impl PipelineId {
     /// Creates the name of a stream.
     pub fn new(name: impl Into<Arc<str>>) -> Self {
         Self(name.into())
@@ -27,7 +27,7 @@ impl StreamId {
     }
 }
 
-impl fmt::Display for StreamId {
+impl fmt::Display for PipelineId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
@@ -53,7 +53,7 @@ pub struct Scope {
 #[derive(Clone, Debug)]
 pub struct Claim {
     /// The stream to claim.
-    pub stream: StreamId,
+    pub stream: PipelineId,
     /// Number of the lane to claim, from 0.
     pub lane: u16,
     /// The new owner.
@@ -74,7 +74,7 @@ pub struct Claim {
 impl fmt::Display for Claim {
     /// Writes a phrase such as "claim lane 0 of stream a", which follows "cannot" in error messages.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "claim lane {} of stream {}", self.lane, self.stream)
+        write!(f, "claim lane {} of pipeline {}", self.lane, self.stream)
     }
 }
 
@@ -91,13 +91,13 @@ pub struct LaneRecord {
     pub checkpoint: Checkpoint,
 }
 
-/// The counters of all lanes of a stream; see [`StreamRecord::activity`].
+/// The counters of all lanes of a stream; see [`PipelineRecord::activity`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Activity(Vec<[u64; 3]>);
 
 /// A sink's record of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StreamRecord {
+pub struct PipelineRecord {
     /// Version of the record's format.
     pub format: u32,
     /// The owner that has claimed the stream last.
@@ -110,7 +110,7 @@ pub struct StreamRecord {
     pub lanes: Vec<LaneRecord>,
 }
 
-impl StreamRecord {
+impl PipelineRecord {
     /// The version of the record's format that this release writes.
     pub const FORMAT: u32 = 1;
 

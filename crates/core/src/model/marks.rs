@@ -42,7 +42,7 @@ pub enum WalkId {
 /// An entry that the engine adds to a checkpoint, beside the source's positions. It is stored as a partition whose name
 /// begins with `!`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StreamMark<'a> {
+pub enum CheckpointEntry<'a> {
     /// A whole walk.
     Walk(WalkId),
     /// One range of a walk, with the name of the range.
@@ -70,23 +70,23 @@ pub enum StreamMark<'a> {
 impl WalkId {
     /// Returns the walk whose progress `partition` records, or `None` if the partition belongs to no walk.
     pub fn of(partition: &PartitionId) -> Option<Self> {
-        StreamMark::of(partition)?.walk()
+        CheckpointEntry::of(partition)?.walk()
     }
 
     /// Returns the partition that records this walk.
     pub fn id(self) -> PartitionId {
-        StreamMark::Walk(self).id()
+        CheckpointEntry::Walk(self).id()
     }
 
     /// Returns the partition that records the range `name` of this walk.
     pub fn range(self, name: &str) -> PartitionId {
-        StreamMark::Range(self, name).id()
+        CheckpointEntry::Range(self, name).id()
     }
 
     /// Returns the ranges of this walk in `checkpoint`, with their positions.
     pub fn ranges(self, checkpoint: &Checkpoint) -> impl Iterator<Item = (&str, &Position)> {
         checkpoint.marks().filter_map(move |(mark, position)| match mark {
-            StreamMark::Range(walk, name) if walk == self => Some((name, position)),
+            CheckpointEntry::Range(walk, name) if walk == self => Some((name, position)),
             _ => None,
         })
     }
@@ -99,7 +99,7 @@ impl WalkId {
     }
 }
 
-impl<'a> StreamMark<'a> {
+impl<'a> CheckpointEntry<'a> {
     /// Reads a mark from the name of its partition. Returns `None` for a partition of the source.
     pub fn of(partition: &'a PartitionId) -> Option<Self> {
         let name = partition.as_str().strip_prefix('!')?;
@@ -150,7 +150,7 @@ impl fmt::Display for WalkId {
     }
 }
 
-impl fmt::Display for StreamMark<'_> {
+impl fmt::Display for CheckpointEntry<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Walk(walk) => write!(f, "{walk}"),
@@ -178,29 +178,29 @@ mod tests {
     fn names_of_marks_are_stable() {
         let walks = [WalkId::Snapshot(7), WalkId::Sweep(7), WalkId::Clone(7)];
         let marks = [
-            (StreamMark::Walk(walks[0]), "!snapshot/7"),
-            (StreamMark::Range(walks[0], "a/b..c"), "!snapshot/7/a/b..c"),
-            (StreamMark::Walk(walks[1]), "!sweep/7"),
-            (StreamMark::Range(walks[1], ".."), "!sweep/7/.."),
-            (StreamMark::Walk(walks[2]), "!clone/7"),
-            (StreamMark::Range(walks[2], ""), "!clone/7/"),
-            (StreamMark::Settled(7), "!settled/7"),
-            (StreamMark::Loaded, "!loaded"),
-            (StreamMark::Scope("x"), "!scope/x"),
-            (StreamMark::Table(""), "!table/"),
-            (StreamMark::Table("1/2"), "!table/1/2"),
-            (StreamMark::Ended("dynamodb/t/shard"), "!over/dynamodb/t/shard"),
-            (StreamMark::Replaced, "!replaced"),
-            (StreamMark::Cloned("x/12"), "!cloned/x/12"),
-            (StreamMark::Heartbeat("a/b"), "!heartbeat/a/b"),
-            (StreamMark::Source("x"), "!source/x"),
+            (CheckpointEntry::Walk(walks[0]), "!snapshot/7"),
+            (CheckpointEntry::Range(walks[0], "a/b..c"), "!snapshot/7/a/b..c"),
+            (CheckpointEntry::Walk(walks[1]), "!sweep/7"),
+            (CheckpointEntry::Range(walks[1], ".."), "!sweep/7/.."),
+            (CheckpointEntry::Walk(walks[2]), "!clone/7"),
+            (CheckpointEntry::Range(walks[2], ""), "!clone/7/"),
+            (CheckpointEntry::Settled(7), "!settled/7"),
+            (CheckpointEntry::Loaded, "!loaded"),
+            (CheckpointEntry::Scope("x"), "!scope/x"),
+            (CheckpointEntry::Table(""), "!table/"),
+            (CheckpointEntry::Table("1/2"), "!table/1/2"),
+            (CheckpointEntry::Ended("dynamodb/t/shard"), "!over/dynamodb/t/shard"),
+            (CheckpointEntry::Replaced, "!replaced"),
+            (CheckpointEntry::Cloned("x/12"), "!cloned/x/12"),
+            (CheckpointEntry::Heartbeat("a/b"), "!heartbeat/a/b"),
+            (CheckpointEntry::Source("x"), "!source/x"),
         ];
         for (mark, name) in marks {
             assert_eq!(mark.to_string(), name);
-            assert_eq!(StreamMark::of(&PartitionId::new(name)), Some(mark));
+            assert_eq!(CheckpointEntry::of(&PartitionId::new(name)), Some(mark));
         }
         for other in ["pg/7/5/slot", "!repair", "!snapshot/x", "!snapshot", "!unknown/1"] {
-            assert_eq!(StreamMark::of(&PartitionId::new(other)), None, "{other}");
+            assert_eq!(CheckpointEntry::of(&PartitionId::new(other)), None, "{other}");
         }
     }
 }

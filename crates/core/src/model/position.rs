@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 ///
 /// The name contains the *lineage* of the sequence, such as PostgreSQL's system identifier and slot, or SQLite's file
 /// identity and log generation. So positions of two lineages are never compared by accident. Names that start with `!`
-/// belong to the engine; [`crate::model::StreamMark`] lists them.
+/// belong to the engine; [`crate::model::CheckpointEntry`] lists them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct PartitionId(Arc<str>);
 

@@ -8,7 +8,7 @@
 
 use uuid::Uuid;
 
-use crate::model::{Micros, Scope, StreamId, StreamRecord};
+use crate::model::{Micros, PipelineId, PipelineRecord, Scope};
 
 /// The beginning of the mark's stream name.
 const STREAM: &str = "!promoted";
@@ -48,8 +48,8 @@ impl Promotion {
 
     /// Returns the name of the stream under which the mark is stored. If a store has several parts, such as prefixes or
     /// tables, `part` names the promoted part.
-    pub fn stream(part: &str) -> StreamId {
-        StreamId::new(format!("{STREAM}{part}"))
+    pub fn stream(part: &str) -> PipelineId {
+        PipelineId::new(format!("{STREAM}{part}"))
     }
 
     /// Encodes the mark as a [`Scope`], so that a sink can store it in the record of a stream.
@@ -59,7 +59,7 @@ impl Promotion {
     }
 
     /// Reads the mark from its record. If the record cannot be parsed, `at` is 0, and the mark counts as live.
-    pub fn of(record: &StreamRecord) -> Self {
+    pub fn of(record: &PipelineRecord) -> Self {
         let [at, cluster, receipt] = record.scope.extent.splitn(3, '\n').collect::<Vec<_>>()[..] else {
             return Self { at: 0, cluster: None, receipt: String::new() };
         };
@@ -77,7 +77,7 @@ mod tests {
         let mark =
             Promotion { at: 1_775_044_800_000_000, cluster: Some(Uuid::max()), receipt: "{\"items\":\n7}".into() };
         let (owner, scope) = (Owner("o".into()), mark.scope());
-        let record = StreamRecord { format: 1, owner, scope, foreign: true, lanes: Vec::new() };
+        let record = PipelineRecord { format: 1, owner, scope, foreign: true, lanes: Vec::new() };
         assert_eq!(Promotion::of(&record), mark);
     }
 }

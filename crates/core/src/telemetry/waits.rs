@@ -83,7 +83,7 @@ impl Drop for Waiting {
         let ended = lock().open.remove(&self.0);
         if let Some(Wait { stream, what, since, logged: Some(_), .. }) = ended {
             let (stream, seconds) = (stream.unwrap_or_default(), since.elapsed().as_secs());
-            tracing::info!(stream = &*stream, seconds, "no longer waiting for {what}");
+            tracing::info!(pipeline = &*stream, seconds, "no longer waiting for {what}");
         }
     }
 }
@@ -95,7 +95,7 @@ pub async fn waiting<T>(what: impl Into<Cow<'static, str>>, work: impl Future<Ou
 }
 
 /// Runs `work` on behalf of a stream, whose status then shows what `work` waits for.
-pub async fn of_stream<T>(stream: Arc<str>, work: impl Future<Output = T>) -> T {
+pub async fn of_pipeline<T>(stream: Arc<str>, work: impl Future<Output = T>) -> T {
     STREAM.scope(stream, work).await
 }
 
@@ -126,7 +126,7 @@ fn log_due_waits(now: Instant) {
         }
         wait.logged = Some(lasted);
         let (stream, seconds) = (stream.unwrap_or_default(), lasted.as_secs());
-        tracing::warn!(stream = &*stream, seconds, "still waiting for {}", wait.what);
+        tracing::warn!(pipeline = &*stream, seconds, "still waiting for {}", wait.what);
     }
 }
 
@@ -167,7 +167,7 @@ mod tests {
     async fn status_names_the_innermost_long_wait() {
         let stream: Arc<str> = "waits-of-a-test".into();
         let (outer, inner) =
-            of_stream(Arc::clone(&stream), async { (Waiting::on("the source"), Waiting::on("its lock")) }).await;
+            of_pipeline(Arc::clone(&stream), async { (Waiting::on("the source"), Waiting::on("its lock")) }).await;
         assert_eq!(long(&stream), None, "no wait is long yet");
         for wait in [&outer, &inner] {
             lock().open.get_mut(&wait.0).unwrap().since -= Duration::from_secs(34);

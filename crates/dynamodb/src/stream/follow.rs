@@ -217,7 +217,7 @@ impl Follower {
 
     fn report_readers(&self) {
         let stream = self.streams.access().options().stream.clone();
-        gauge!(names::SHARDS_READ, "stream" => stream).set(self.readers.len() as f64);
+        gauge!(names::SHARDS_READ, "pipeline" => stream).set(self.readers.len() as f64);
     }
 
     /// Requests the pages that are due, the most overdue first.

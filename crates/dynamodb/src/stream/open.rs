@@ -90,7 +90,7 @@ async fn turn_on_stream(access: &Access) -> Result<String> {
     // If another process has just turned the stream on, the service refused our request. So look at the table anyway.
     match stream_of(access.options(), &present(access).await?) {
         Ok(arn) => {
-            tracing::info!(table = name, stream = arn, "the table's stream was turned on, with new images");
+            tracing::info!(table = name, pipeline = arn, "the table's stream was turned on, with new images");
             Ok(arn)
         }
         Err(_) => Err(done

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::Fault;
-use driftless_core::model::{Batch, Op, PartitionId, Position, Steps, StreamId};
+use driftless_core::model::{Batch, Op, PartitionId, PipelineId, Position, Steps};
 use driftless_core::sink::Sink as _;
 use driftless_core::store::Store as _;
 use driftless_dynamodb::{Access, DynamoSink, DynamoStore, Role};
@@ -69,7 +69,7 @@ async fn commits_survive_temporary_faults_and_apply_once() {
         let put = [(Op::Put, path.as_str(), row(fault.as_bytes(), None))];
         writer.commit(commit(number, &put)).await.unwrap_or_else(|error| panic!("{fault}: {error}"));
         wanted.push(format!("INSERT teleport{path}"));
-        let record = sink.inspect(&StreamId::new("through")).await.unwrap().unwrap();
+        let record = sink.inspect(&PipelineId::new("through")).await.unwrap().unwrap();
         assert_eq!(record.lanes[0].number, number, "{fault}");
         let world = blocking(move || server.service.simulate("world", &json!({}))).await;
         assert_eq!(world["rules"], 0, "{fault}: the fault must have occurred");
@@ -81,7 +81,7 @@ async fn commits_survive_temporary_faults_and_apply_once() {
 async fn a_commit_with_unknown_outcome_is_retried_and_applied_once() {
     let (server, table) = (simulator().await, name("unknown"));
     let sink = sink(server, &table);
-    let stream = StreamId::new("unknown");
+    let stream = PipelineId::new("unknown");
     let (_, mut writer) = sink.claim(&claim("unknown", None)).await.unwrap();
     let number = async || sink.inspect(&stream).await.unwrap().unwrap().lanes[0].number;
     // The commit lands, but its response never arrives.
@@ -204,7 +204,7 @@ async fn redpanda_4319_streams_that_share_a_checkpoint_table_stay_separate() {
         }
     }
     for (sink, (name, last)) in sinks.iter().zip([("first", 3), ("second", 1)]) {
-        let record = sink.inspect(&StreamId::new(name)).await.unwrap().unwrap();
+        let record = sink.inspect(&PipelineId::new(name)).await.unwrap().unwrap();
         assert_eq!(
             record.lanes[0].checkpoint.get(&PartitionId::new("p")),
             &Position::at(format!("{last:04}")),
@@ -220,11 +220,11 @@ async fn forgetting_a_stream_removes_only_its_own_records() {
     let mut options = options_at(server, Role::Sink, &name("beside"));
     options.checkpoints.clone_from(&ours);
     let (one, other) = (sink(server, &table), DynamoSink::new(&Access::new(&options)));
-    let (first, second) = (StreamId::new("first"), StreamId::new("second"));
+    let (first, second) = (PipelineId::new("first"), PipelineId::new("second"));
     for (sink, name) in [(&one, "first"), (&other, "second")] {
         let (record, mut writer) = sink.claim(&claim(name, None)).await.unwrap();
         writer.commit(commit(1, &[(Op::Put, "/k", row(b"1", None))])).await.unwrap();
-        sink.heartbeat(&StreamId::new(name), 0, record.epoch).await.unwrap();
+        sink.heartbeat(&PipelineId::new(name), 0, record.epoch).await.unwrap();
     }
     let left = async || {
         let ours = ours.clone();

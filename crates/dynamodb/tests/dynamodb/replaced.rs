@@ -1,6 +1,6 @@
 //! A claim notices that the destination table is no longer the one that its record describes.
 
-use driftless_core::model::{Layout, PartitionId, StreamId, StreamMark};
+use driftless_core::model::{CheckpointEntry, Layout, PartitionId, PipelineId};
 use driftless_core::sink::Sink as _;
 use driftless_core::store::Store as _;
 use driftless_dynamodb::{Access, DynamoSink, DynamoStore, Role};
@@ -27,7 +27,7 @@ async fn the_replacement_of_a_raw_table_created_after_the_claim_is_detected() {
     let replaced = async |seen: u64| {
         let (record, _) = sink.claim(&claim("raw", Some(seen))).await.unwrap();
         assert!(record.checkpoint.names(&PartitionId::new("p")), "a new claim keeps the positions");
-        record.checkpoint.names(&StreamMark::Replaced.id())
+        record.checkpoint.names(&CheckpointEntry::Replaced.id())
     };
     assert!(!replaced(1).await);
     blocking(move || server().call("delete_table", &json!({"TableName": to}))).await;
@@ -51,8 +51,8 @@ async fn a_stream_record_without_a_table_id_is_accepted() {
     })
     .await;
     let (record, _) = sink.claim(&claim("old", Some(1))).await.unwrap();
-    assert!(!record.checkpoint.names(&StreamMark::Replaced.id()));
-    let seen = sink.inspect(&StreamId::new("old")).await.unwrap().unwrap();
-    sink.forget(&StreamId::new("old"), &seen).await.unwrap();
+    assert!(!record.checkpoint.names(&CheckpointEntry::Replaced.id()));
+    let seen = sink.inspect(&PipelineId::new("old")).await.unwrap().unwrap();
+    sink.forget(&PipelineId::new("old"), &seen).await.unwrap();
     assert!(blocking(move || server().items(&format!("{table}_driftless"))).await.is_empty());
 }

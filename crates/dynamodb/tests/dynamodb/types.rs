@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use driftless_core::error::Fault;
-use driftless_core::model::{Batch, Changes, Claim, Commit, Layout, Op, Owner, Scope, StreamId};
+use driftless_core::model::{Batch, Changes, Claim, Commit, Layout, Op, Owner, PipelineId, Scope};
 use driftless_core::sink::Sink as _;
 use driftless_core::store::Store as _;
 use driftless_dynamodb::{Access, DynamoSink, DynamoStore, Role};
@@ -48,7 +48,7 @@ async fn every_update_is_copied_as_the_whole_item() {
             (DynamoStore::new(&options(Role::Source, &from)), DynamoSink::new(&options(Role::Sink, &to)));
         let scope = Scope { layout: "raw".into(), extent: String::new(), lanes: 1 };
         let claim = Claim {
-            stream: StreamId::new("changed"),
+            stream: PipelineId::new("changed"),
             lane: 0,
             owner: Owner("test".into()),
             scope,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use driftless_core::error::Fault;
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, Claim, Commit, Item, Op, Owner, PartitionId, Position, Scope, StreamId,
+    Batch, Changes, Checkpoint, Claim, Commit, Item, Op, Owner, PartitionId, PipelineId, Position, Scope,
 };
 use driftless_core::sink::Sink as _;
 use driftless_dynamodb::item::from_item;
@@ -17,7 +17,7 @@ use crate::options_at;
 
 pub fn claim(stream: &str, seen_epoch: Option<u64>) -> Claim {
     let scope = Scope { layout: "teleport".into(), extent: String::new(), lanes: 1 };
-    let (stream, owner) = (StreamId::new(stream), Owner("test".into()));
+    let (stream, owner) = (PipelineId::new(stream), Owner("test".into()));
     Claim { stream, lane: 0, owner, scope, seen_epoch, seen_commit: None, foreign: false }
 }
 
@@ -126,7 +126,7 @@ async fn a_commit_with_many_partitions_is_one_transaction() {
     let first = commit(1, &rows);
     let commit = Commit { number: 1, changes: first.changes.clone(), forget: vec![], upto: all.clone() };
     writer.commit(Arc::new(commit)).await.unwrap();
-    let record = sink.inspect(&StreamId::new("many")).await.unwrap().unwrap();
+    let record = sink.inspect(&PipelineId::new("many")).await.unwrap().unwrap();
     assert_eq!(record.lanes[0].checkpoint, all);
     assert_eq!(paths(&table).await.len(), sink.limits().changes);
     // One commit forgets all ended partitions at once.
@@ -157,17 +157,20 @@ async fn a_table_belongs_to_one_stream_and_a_stream_to_one_table() {
     one.claim(&claim("one", None)).await.unwrap();
     let refused = one.claim(&claim("two", None)).await.map(drop).unwrap_err();
     assert_eq!(refused.fault(), Fault::Config, "{refused}");
-    assert!(refused.to_string().contains("belongs to stream one"), "{refused}");
+    assert!(refused.to_string().contains("belongs to pipeline one"), "{refused}");
     let mut options = options_at(server(), Role::Sink, &name("another"));
     options.checkpoints = format!("{table}_driftless");
     options.stream = "one".into();
     let access = Access::new(&options);
     let other = DynamoSink::new(&access);
     let refused = other.claim(&claim("one", Some(1))).await.map(drop).unwrap_err();
-    assert!(refused.to_string().contains("the stream began with table"), "{refused}");
-    assert!(other.inspect(&StreamId::new("one")).await.unwrap().is_none(), "the table has no record of stream `one`");
+    assert!(refused.to_string().contains("the pipeline began with table"), "{refused}");
+    assert!(
+        other.inspect(&PipelineId::new("one")).await.unwrap().is_none(),
+        "the table has no record of pipeline `one`"
+    );
     let found = other.preflight(&claim("one", Some(1)), &[], true).await.unwrap_err();
-    assert!(found.to_string().contains("the stream began with table"), "{found}");
+    assert!(found.to_string().contains("the pipeline began with table"), "{found}");
     other.claim(&claim("two", None)).await.unwrap();
 }
 
@@ -179,17 +182,17 @@ async fn only_one_of_two_concurrent_new_streams_gets_the_table() {
         // Both tables already exist, so that the two claims happen at the same time.
         let first = sink(&table);
         first.claim(&claim("earlier", None)).await.unwrap();
-        let seen = first.inspect(&StreamId::new("earlier")).await.unwrap().unwrap();
-        first.forget(&StreamId::new("earlier"), &seen).await.unwrap();
+        let seen = first.inspect(&PipelineId::new("earlier")).await.unwrap().unwrap();
+        first.forget(&PipelineId::new("earlier"), &seen).await.unwrap();
         let (one, two) = (sink(&table), sink(&table));
-        one.inspect(&StreamId::new("one")).await.unwrap();
-        two.inspect(&StreamId::new("two")).await.unwrap();
+        one.inspect(&PipelineId::new("one")).await.unwrap();
+        two.inspect(&PipelineId::new("two")).await.unwrap();
         let (a, b) = (claim("one", None), claim("two", None));
         let (a, b) = tokio::join!(one.claim(&a), two.claim(&b));
         let taken = [a.map(|claimed| claimed.0), b.map(|claimed| claimed.0)];
         assert_eq!(taken.iter().filter(|taken| taken.is_ok()).count(), 1, "round {round}: {taken:?}");
         let lost = taken.iter().find_map(|taken| taken.as_ref().err()).unwrap();
-        assert!(lost.fault() == Fault::Config && lost.to_string().contains("belongs to stream"), "{lost}");
+        assert!(lost.fault() == Fault::Config && lost.to_string().contains("belongs to pipeline"), "{lost}");
     }
 }
 
@@ -203,7 +206,7 @@ async fn a_table_is_free_after_its_stream_record_was_deleted_by_hand() {
     blocking(move || server().call("delete_item", &delete)).await;
     sink.claim(&claim("next", None)).await.unwrap();
     let refused = sink.claim(&claim("third", None)).await.map(drop).unwrap_err();
-    assert!(refused.to_string().contains("belongs to stream next"), "{refused}");
+    assert!(refused.to_string().contains("belongs to pipeline next"), "{refused}");
     // `foreign: true` lets a second stream share the table.
     sink.claim(&Claim { foreign: true, ..claim("third", None) }).await.unwrap();
 }
@@ -222,7 +225,7 @@ async fn only_one_of_two_concurrent_claims_succeeds() {
         assert_eq!(won, 1, "{taken:?}");
         let lost = taken.iter().find_map(|taken| taken.as_ref().err()).unwrap();
         assert_eq!(lost.fault(), Fault::Fenced, "{lost}");
-        let record = first.inspect(&StreamId::new("raced")).await.unwrap().unwrap();
+        let record = first.inspect(&PipelineId::new("raced")).await.unwrap().unwrap();
         assert_eq!(record.lanes[0].epoch, seen_epoch + 1);
     }
 }

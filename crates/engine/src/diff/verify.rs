@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use driftless_core::convert::Converter;
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Checkpoint, Micros, Row, StreamId, Table, Unseen};
+use driftless_core::model::{Checkpoint, Micros, PipelineId, Row, Table, Unseen};
 use driftless_core::pages::Pages;
 use driftless_core::sink::Sink;
 use driftless_core::source::{Fut, Source};
@@ -51,7 +51,7 @@ const BOUND_BYTES: usize = 256;
 /// The two sides of a comparison.
 pub struct Sides {
     /// The stream that copies the source into the sink. Its frontier shows which changes the sink has.
-    pub stream: StreamId,
+    pub stream: PipelineId,
     /// Whether rows that only the sink has are differences.
     pub mode: Mode,
     /// Whether each side is one table in the order of its keys, so that parts of it can be compared in parallel.

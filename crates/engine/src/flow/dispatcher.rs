@@ -30,7 +30,7 @@ impl Dispatcher {
     /// Creates a dispatcher with one lane for each of `inboxes`. If a batch holds heartbeats of auth servers, the
     /// dispatcher reports them to `guard`, so that the guard recognizes their copies in the sink.
     pub fn new(inboxes: Vec<Feeder>, frontier: Frontier, guard: Option<Arc<dyn Guard>>) -> Self {
-        let lanes = u16::try_from(inboxes.len()).expect("a stream has fewer than 65 536 lanes");
+        let lanes = u16::try_from(inboxes.len()).expect("a pipeline has fewer than 65 536 lanes");
         let routed = frontier.checkpoint().clone();
         Self { router: Router::new(lanes), inboxes, frontier, routed, window: None, open: None, guard }
     }

@@ -14,7 +14,7 @@
 
 use std::collections::BTreeSet;
 
-use driftless_core::model::{Checkpoint, PartitionId, Position, StreamMark};
+use driftless_core::model::{Checkpoint, CheckpointEntry, PartitionId, Position};
 
 /// LIMIT: partitions in one step. It keeps the commit small if many partitions have closed; later steps do the rest.
 const AT_ONCE: usize = 128;
@@ -30,14 +30,18 @@ pub struct Step {
 
 impl Step {
     fn first(partitions: Vec<PartitionId>) -> Option<Self> {
-        let marks = partitions.iter().map(|partition| (StreamMark::Ended(partition.as_str()).id(), Position::End));
+        let marks = partitions.iter().map(|partition| (CheckpointEntry::Ended(partition.as_str()).id(), Position::End));
         let upto = marks.collect();
         (!partitions.is_empty()).then_some(Self { forget: partitions, upto })
     }
 }
 
 fn marked(name: &PartitionId) -> Option<PartitionId> {
-    if let Some(StreamMark::Ended(partition)) = StreamMark::of(name) { Some(PartitionId::new(partition)) } else { None }
+    if let Some(CheckpointEntry::Ended(partition)) = CheckpointEntry::of(name) {
+        Some(PartitionId::new(partition))
+    } else {
+        None
+    }
 }
 
 /// Tracks which closed partitions the lanes may remove from their checkpoints.
@@ -142,7 +146,7 @@ mod tests {
         let first = over.next(&frontier, &frontier, &head).unwrap();
         assert_eq!(
             (first.forget.clone(), first.upto.clone()),
-            (names(&["a"]), vec![(StreamMark::Ended("a").id(), Position::End)])
+            (names(&["a"]), vec![(CheckpointEntry::Ended("a").id(), Position::End)])
         );
         let mut routed = frontier.clone();
         take(&mut routed, &first);

@@ -14,7 +14,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::model::StreamId;
+use driftless_core::model::PipelineId;
 use driftless_core::sink::Sink;
 use driftless_core::source::Fut;
 use driftless_core::timing::Timing;
@@ -24,7 +24,7 @@ use crate::clock::Clock;
 /// Sends the heartbeats of one lane under one epoch.
 pub struct Heartbeat {
     sink: Arc<dyn Sink>,
-    stream: StreamId,
+    stream: PipelineId,
     lane: u16,
     epoch: u64,
     clock: Arc<dyn Clock>,
@@ -40,7 +40,7 @@ impl Heartbeat {
     /// Creates the heartbeats of a lane that was just claimed under `epoch`.
     pub fn new(
         sink: Arc<dyn Sink>,
-        stream: StreamId,
+        stream: PipelineId,
         lane: u16,
         epoch: u64,
         clock: Arc<dyn Clock>,

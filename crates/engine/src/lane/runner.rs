@@ -15,7 +15,7 @@ use driftless_core::failpoint;
 use driftless_core::model::{Changes, Commit, PartitionId};
 use driftless_core::sink::Writer;
 use driftless_core::source::Fut;
-use driftless_core::telemetry::waits::{of_stream, waiting};
+use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use driftless_core::timing::Timing;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -347,9 +347,9 @@ pub fn run_on_thread(mut runner: Runner, runtime: &tokio::runtime::Handle) -> Re
             return Err(Error::stopped());
         }
         if !fed {
-            return runtime.block_on(of_stream(stream, runner.drain()));
+            return runtime.block_on(of_pipeline(stream, runner.drain()));
         }
-        let Turn::Idle(until) = runtime.block_on(of_stream(Arc::clone(&stream), runner.turn()))? else { continue };
+        let Turn::Idle(until) = runtime.block_on(of_pipeline(Arc::clone(&stream), runner.turn()))? else { continue };
         let pause = until.saturating_sub(runner.clock.now()).max(Duration::from_millis(1));
         if let Ok(work) = runner.inbox.receiver.recv_timeout(pause) {
             runner.lane.push(work);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use driftless_core::convert::Converter;
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Checkpoint, Micros, Position, StreamMark, WalkId};
+use driftless_core::model::{Batch, Checkpoint, CheckpointEntry, Micros, Position, WalkId};
 use driftless_core::pages::Pages;
 use driftless_core::store::Store;
 use driftless_core::telemetry::waits::waiting;
@@ -64,7 +64,7 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
     }
     let tables = waiting(TABLES, pipeline.source_store.tables()).await?;
     let is_seeded = !resumes && preflight::is_seeded(pipeline).await?;
-    let has_copy = plan::is_replaced(lanes) || lanes.iter().any(|lane| lane.names(&StreamMark::Loaded.id()));
+    let has_copy = plan::is_replaced(lanes) || lanes.iter().any(|lane| lane.names(&CheckpointEntry::Loaded.id()));
     let first = !has_copy && !claimed.foreign && !is_seeded;
     // Check that the source is the copied one. With `force`, skip the check until the first copy is complete.
     if has_copy || ((resumes || is_seeded) && !claimed.foreign) {
@@ -100,7 +100,7 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
         copied.keys = keys;
         pipeline.sink.settle(&tables).await?;
     }
-    let marks = [StreamMark::Loaded.id(), plan::cloned(&pipeline.settings.scope.extent, &copied.keys)];
+    let marks = [CheckpointEntry::Loaded.id(), plan::cloned(&pipeline.settings.scope.extent, &copied.keys)];
     snapshot::finish(claimed, walk, &marks).await?;
     claimed.drain().await?;
     Ok(copied)

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, PartitionId, Position, StreamMark, Table};
+use driftless_core::model::{Checkpoint, CheckpointEntry, PartitionId, Position, Table};
 use driftless_core::store::{Stamp, Store};
 
 use crate::claimed_lanes::ClaimedLanes;
@@ -31,13 +31,13 @@ pub(crate) fn marks(store: &dyn Store, tables: &[Arc<Table>]) -> Vec<(PartitionI
 }
 
 fn all_marks(streamed: &StreamedTables) -> Vec<(PartitionId, Position)> {
-    let first = (!streamed.is_empty()).then(|| (StreamMark::Table("").id(), Position::End));
+    let first = (!streamed.is_empty()).then(|| (CheckpointEntry::Table("").id(), Position::End));
     first.into_iter().chain(streamed.iter().map(|(_, stamp)| mark(stamp))).collect()
 }
 
 fn mark(stamp: &Stamp) -> (PartitionId, Position) {
     let fingerprint = if stamp.fingerprint.is_empty() { Position::End } else { Position::at(&stamp.fingerprint) };
-    (StreamMark::Table(&stamp.id).id(), fingerprint)
+    (CheckpointEntry::Table(&stamp.id).id(), fingerprint)
 }
 
 /// Returns whether the stream has delivered every change of a table since the table was copied. `mark` holds the
@@ -68,7 +68,7 @@ pub(crate) async fn prove(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], 
     if !lost.is_empty() {
         // Record the loss first. The sink is about to create these tables again, and after a crash the next session
         // would not notice that they are empty.
-        upto = vec![(StreamMark::Replaced.id(), Position::End)];
+        upto = vec![(CheckpointEntry::Replaced.id(), Position::End)];
     }
     if let Some(seq) = replace_marks(claimed, &upto)? {
         claimed.wait_until_durable(seq).await?;
@@ -77,8 +77,8 @@ pub(crate) async fn prove(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], 
         return Ok(());
     }
     Err(Error::position_lost(format!(
-        "cannot continue the copy: data is missing in these tables: {}; each was dropped in the destination, was \
-         renamed at the source, or lacks the values of a new column; driftless resyncs the copy automatically",
+        "cannot continue the replica: data is missing in these tables: {}; each was dropped in the destination, was \
+         renamed at the source, or lacks the values of a new column; driftless resyncs the replica automatically",
         lost.join(", ")
     )))
 }
@@ -129,11 +129,12 @@ fn replace_marks(claimed: &mut ClaimedLanes<'_>, upto: &[(PartitionId, Position)
 /// Returns the table marks to write: those that are missing or outdated in any lane. If the pin has recorded no
 /// table, returns the marks of all tables. Fails if the copy lacks changes.
 fn missing_marks(lanes: &[Checkpoint], streamed: &StreamedTables) -> Result<Vec<(PartitionId, Position)>> {
-    if !lanes.iter().all(|lane| lane.names(&StreamMark::Table("").id())) {
+    if !lanes.iter().all(|lane| lane.names(&CheckpointEntry::Table("").id())) {
         return Ok(all_marks(streamed));
     }
-    let lacks_changes =
-        |stamp: &Stamp| lanes.iter().any(|lane| !has_all_changes(lane.get(&StreamMark::Table(&stamp.id).id()), stamp));
+    let lacks_changes = |stamp: &Stamp| {
+        lanes.iter().any(|lane| !has_all_changes(lane.get(&CheckpointEntry::Table(&stamp.id).id()), stamp))
+    };
     let incomplete = streamed.iter().filter(|(_, stamp)| lacks_changes(stamp));
     let names: Vec<&str> = incomplete.map(|(name, _)| if name.is_empty() { "its only table" } else { name }).collect();
     if names.is_empty() {
@@ -141,8 +142,9 @@ fn missing_marks(lanes: &[Checkpoint], streamed: &StreamedTables) -> Result<Vec<
         return Ok(marks.filter(|(mark, at)| lanes.iter().any(|lane| lane.get(mark) != at)).collect());
     }
     Err(Error::position_lost(format!(
-        "cannot continue the copy: row changes are missing for {}; at the source, each such table was newly created, \
-         was altered, or was removed from the publication and added back; driftless resyncs the copy automatically",
+        "cannot continue the replica: row changes are missing for {}; at the source, each such table was newly \
+         created, was altered, or was removed from the publication and added back; driftless resyncs the replica \
+         automatically",
         names.join(", ")
     )))
 }
@@ -181,11 +183,14 @@ mod tests {
     fn tables_pinned_without_marks_are_recorded_as_complete() {
         let old: Checkpoint = [(WalkId::Snapshot(1).id(), Position::End)].into_iter().collect();
         let upto = missing_marks(&[old.clone(), pinned(&["1"])], &tables(&["1"])).unwrap();
-        assert_eq!(upto, [(StreamMark::Table("").id(), Position::End), (StreamMark::Table("1").id(), Position::End)]);
+        assert_eq!(
+            upto,
+            [(CheckpointEntry::Table("").id(), Position::End), (CheckpointEntry::Table("1").id(), Position::End)]
+        );
         assert_eq!(missing_marks(&[old], &tables(&[])).unwrap(), [], "this source has no separate tables");
         let now = vec![("public.t1".to_owned(), stamp("1", "a"))];
         let upto = missing_marks(&[pinned(&["1"])], &now).unwrap();
-        assert_eq!(upto, [(StreamMark::Table("1").id(), Position::at("a"))], "the fingerprint was unknown");
+        assert_eq!(upto, [(CheckpointEntry::Table("1").id(), Position::at("a"))], "the fingerprint was unknown");
     }
 
     #[test]
@@ -193,7 +198,7 @@ mod tests {
         let of = |fingerprint| vec![("public.t".to_owned(), stamp("1", fingerprint))];
         let lanes = [all_marks(&of("a")).into_iter().collect::<Checkpoint>()];
         assert_eq!(missing_marks(&lanes, &of("a")).unwrap(), []);
-        assert_eq!(missing_marks(&lanes, &of("ab")).unwrap(), [(StreamMark::Table("1").id(), Position::at("ab"))]);
+        assert_eq!(missing_marks(&lanes, &of("ab")).unwrap(), [(CheckpointEntry::Table("1").id(), Position::at("ab"))]);
         assert_eq!(missing_marks(&lanes, &of("b")).unwrap_err().fault(), Fault::PositionLost);
     }
 }

@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, Checkpoint, Position, StreamMark, Table, WalkId};
+use driftless_core::model::{Batch, Checkpoint, CheckpointEntry, Position, Table, WalkId};
 use driftless_core::source::{Fut, Tail};
 use tokio::sync::{mpsc, oneshot};
 
@@ -130,7 +130,7 @@ impl<'p> SideTasks<'p> {
     /// Prepares the tasks that run beside the tail, and starts the resync if `plan` has one.
     fn new(claimed: &ClaimedLanes<'p>, handoff: &'p Handoff, plan: &Plan, requester: Option<RepairRequest>) -> Self {
         let frontier = claimed.dispatcher.frontier().checkpoint();
-        let is_marked = frontier.names(&StreamMark::Table("").id());
+        let is_marked = frontier.names(&CheckpointEntry::Table("").id());
         let tables = Box::pin(covered_tables::read_after_pause(claimed.pipeline, is_marked));
         let (comparer, consistency) = if let Plan::Resync { generation } = *plan {
             let (state, reason) = Phase::of_resync(generation);
@@ -275,7 +275,7 @@ async fn resync_first(claimed: &mut ClaimedLanes<'_>) -> Result<Plan> {
     let walk = WalkId::Snapshot(generation);
     let mut upto = vec![(walk.id(), Position::Start), (WalkId::Sweep(generation).id(), Position::Start)];
     upto.extend(snapshot::range_marks(walk, &pipeline.source_store.ranges(1).await?));
-    let forget = [WalkId::Snapshot(last).id(), WalkId::Sweep(last).id(), StreamMark::Settled(last).id()];
+    let forget = [WalkId::Snapshot(last).id(), WalkId::Sweep(last).id(), CheckpointEntry::Settled(last).id()];
     claimed.mark(&forget, &upto).await?;
     Ok(Plan::Resync { generation })
 }
@@ -339,7 +339,7 @@ fn record_consistent(claimed: &mut ClaimedLanes<'_>, consistency: &mut Consisten
         return Ok(());
     }
     // The mark tells later sessions that lanes may no longer read rows ahead of the tail.
-    let mark = StreamMark::Settled(plan::generation(std::slice::from_ref(frontier))).id();
+    let mark = CheckpointEntry::Settled(plan::generation(std::slice::from_ref(frontier))).id();
     let is_recorded = *frontier.get(&mark) == Position::End;
     let seq = if is_recorded { None } else { Some(claimed.dispatcher.mark(&[], &[(mark, Position::End)])?) };
     *consistency = Consistency::Recording(seq);

@@ -22,7 +22,7 @@ pub(crate) struct Gap {
 impl Gap {
     /// Returns a gap if the sink has reported that the copy's data is lost, although its checkpoints remain.
     pub(crate) fn of_lost_data(lanes: &[Checkpoint]) -> Option<Self> {
-        let why = "the destination does not hold all data that this stream wrote: tables were dropped, or another \
+        let why = "the destination does not hold all data that this pipeline wrote: tables were dropped, or another \
                    state was restored";
         plan::is_replaced(lanes).then(|| Self { at: Checkpoint::default(), why: why.to_owned(), reported: false })
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 use driftless_core::failpoint;
-use driftless_core::model::{Batch, PartitionId, Position, Steps, StreamMark, WalkId};
+use driftless_core::model::{Batch, CheckpointEntry, PartitionId, Position, Steps, WalkId};
 use driftless_core::pool::Pool;
 use driftless_core::source::Fut;
 use driftless_core::store::{Range, Store};
@@ -28,7 +28,7 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, generation: u64) -> Resu
     let walk = WalkId::Snapshot(generation);
     let (store, _) = view(claimed.pipeline).await?;
     copy(claimed, walk, &store, &mut |_| Ok(())).await?;
-    finish(claimed, walk, &[StreamMark::Loaded.id()]).await?;
+    finish(claimed, walk, &[CheckpointEntry::Loaded.id()]).await?;
     let walk = claimed.pipeline.status.get().walk;
     report::loaded(claimed.pipeline.settings.stream.as_str(), walk.rows, walk.bytes);
     Ok(())

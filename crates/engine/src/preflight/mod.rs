@@ -5,7 +5,7 @@ pub mod refusals;
 mod seed;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, PartitionId, Position, StreamRecord};
+use driftless_core::model::{Batch, PartitionId, PipelineRecord, Position};
 use driftless_core::pages::Pages;
 use driftless_core::store::{Range, Store};
 
@@ -17,7 +17,7 @@ use crate::report;
 
 /// What a refusal says was attempted.
 const OPEN: &str = "open the destination";
-pub(crate) const UPDATE: &str = "update the copy";
+pub(crate) const UPDATE: &str = "update the replica";
 /// LIMIT: the page size, in bytes, with which [`has_rows`] skips over rows outside the stream's scope.
 const PAGE_BYTES: usize = 256 << 10;
 
@@ -107,7 +107,7 @@ pub(crate) async fn refuse_empty_or_other_source(pipeline: &Pipeline) -> Result<
 ///
 /// Returns true if the source needs no further check: both sides hold the same cluster, or the operator allows
 /// replacing the copy, or the source is a past state from a journal. Otherwise returns false.
-pub(crate) async fn refuse_other_source(pipeline: &Pipeline, record: Option<&StreamRecord>) -> Result<bool> {
+pub(crate) async fn refuse_other_source(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> Result<bool> {
     if pipeline.permissions().overrides(&Fact::OtherSource) {
         return Ok(true);
     }

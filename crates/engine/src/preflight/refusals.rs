@@ -3,7 +3,7 @@
 //! Invariant: this file has no rules of its own. Each refusal comes from the same function that a session calls.
 
 use driftless_core::error::Result;
-use driftless_core::model::{Checkpoint, Claim, Finding, Scope, StreamRecord};
+use driftless_core::model::{Checkpoint, Claim, Finding, PipelineRecord, Scope};
 
 use crate::pipeline::Pipeline;
 use crate::plan::{self, Plan};
@@ -21,14 +21,14 @@ pub struct Refusals {
 
 /// Runs every check that a session runs before it writes, and returns all refusals. `record` is the sink's record of
 /// the stream.
-pub async fn refusals(pipeline: &Pipeline, record: Option<&StreamRecord>) -> Refusals {
+pub async fn refusals(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> Refusals {
     let mut found = Refusals::default();
     let foreign = match record {
         Some(record) => record.foreign,
         None => ok_or_record(&mut found.sink, preflight::holds_data(pipeline).await).unwrap_or_default(),
     };
     let settings = &pipeline.settings;
-    let lanes = record.map_or_else(|| vec![Checkpoint::default()], StreamRecord::checkpoints);
+    let lanes = record.map_or_else(|| vec![Checkpoint::default()], PipelineRecord::checkpoints);
     let mut plan = plan::plan(&lanes, &settings.scope.extent, false, foreign);
     if let Plan::Pin { resync: resync @ false, .. } = &mut plan {
         *resync = ok_or_record(&mut found.sink, preflight::is_seeded(pipeline).await).unwrap_or_default();

@@ -1,6 +1,6 @@
 //! Stories about closed partitions: how lanes forget them, and what happens if the process is killed in between.
 
-use driftless_core::model::{PartitionId, Position, StreamId};
+use driftless_core::model::{PartitionId, PipelineId, Position};
 use driftless_testkit::memory::Write;
 
 use crate::machine::Pid;
@@ -15,7 +15,7 @@ fn put_all(run: &Run, value: &str) {
 
 /// Counts the lanes that know a partition, and those with a mark that they are forgetting it.
 fn named(run: &Run, partition: &PartitionId) -> (usize, usize) {
-    let record = run.sink.record(&StreamId::new("simulated")).unwrap();
+    let record = run.sink.record(&PipelineId::new("simulated")).unwrap();
     let mark = PartitionId::new(format!("!over/{partition}"));
     let count = |name: &PartitionId| record.lanes.iter().filter(|lane| lane.checkpoint.names(name)).count();
     (count(partition), count(&mark))
@@ -88,7 +88,7 @@ fn partition_unknown_to_one_lane_is_not_forgotten() {
     assert!(run.world.split(0));
     put_all(&run, "in a grandchild");
     let lane_of = |run: &Run, at: &Position| {
-        let record = run.sink.record(&StreamId::new("simulated")).unwrap();
+        let record = run.sink.record(&PipelineId::new("simulated")).unwrap();
         record.lanes.iter().filter(|lane| lane.checkpoint.get(&child) == at).count()
     };
     run.until("one lane has the end of the child", |run| lane_of(run, &Position::End) == 1);
@@ -138,7 +138,7 @@ fn lane_checkpoints_do_not_grow_with_closed_shards() {
         }
         if round % 10 == 9 {
             run.until("all closed shards are forgotten", |run| run.oracle.is_tidy());
-            let record = run.sink.record(&StreamId::new("simulated")).unwrap();
+            let record = run.sink.record(&PipelineId::new("simulated")).unwrap();
             sizes.push(record.lanes.iter().map(|lane| lane.checkpoint.len()).max().unwrap());
         }
     }

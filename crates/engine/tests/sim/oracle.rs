@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use driftless_core::model::{Checkpoint, PartitionId, Position, StreamId, StreamMark, WalkId};
+use driftless_core::model::{Checkpoint, CheckpointEntry, PartitionId, PipelineId, Position, WalkId};
 use driftless_core::sink::Sink;
 use driftless_engine::lane::route::Router;
 use driftless_engine::plan::{self, Plan};
@@ -42,7 +42,7 @@ struct Lane {
 pub struct Oracle {
     world: World,
     sink: MemorySink,
-    stream: StreamId,
+    stream: PipelineId,
     router: Router,
     extent: String,
     tables: Vec<String>,
@@ -69,7 +69,14 @@ pub struct Oracle {
 }
 
 impl Oracle {
-    pub fn new(world: &World, sink: &MemorySink, stream: &StreamId, lanes: u16, extent: &str, tables: &[&str]) -> Self {
+    pub fn new(
+        world: &World,
+        sink: &MemorySink,
+        stream: &PipelineId,
+        lanes: u16,
+        extent: &str,
+        tables: &[&str],
+    ) -> Self {
         Self {
             world: world.clone(),
             sink: sink.clone(),
@@ -255,7 +262,7 @@ impl Oracle {
             }
             let settling = lane.settling.get_or_insert_with(|| head.clone());
             lane.consistent |= match moves {
-                true => lane.checkpoint.names(&StreamMark::Settled(lane.generation).id()),
+                true => lane.checkpoint.names(&CheckpointEntry::Settled(lane.generation).id()),
                 // If the source stops listing a partition before the lane has read its end, that is a gap. The engine
                 // may not have noticed it yet.
                 false => lane.passed.covers(settling) && is_open_to(&lane.checkpoint, &head),

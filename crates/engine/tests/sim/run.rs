@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use driftless_core::error::{Fault, Result as Outcome};
-use driftless_core::model::{Checkpoint, Owner, Scope, StreamId};
+use driftless_core::model::{Checkpoint, Owner, PipelineId, Scope};
 use driftless_core::sink::Limits;
 use driftless_core::timing::Timing;
 use driftless_engine::admit::Permissions;
@@ -158,7 +158,7 @@ pub struct Run {
     pub oracle: Oracle,
     pub shape: Shape,
     pub rng: Rng,
-    stream: StreamId,
+    stream: PipelineId,
     faults_on: Arc<AtomicBool>,
     writer: Writer,
     processes: Vec<Process>,
@@ -221,7 +221,7 @@ impl Run {
         let faults_on = Arc::new(AtomicBool::new(true));
         world.plan(Swarm::new(&mut rng, &faults_on));
         sink.plan(Swarm::new(&mut rng, &faults_on));
-        let stream = StreamId::new("simulated");
+        let stream = PipelineId::new("simulated");
         let oracle = Oracle::new(&world, &sink, &stream, shape.lanes, EXTENT, &shape.tables);
         let mut run = Self {
             world,
@@ -301,19 +301,19 @@ impl Run {
             let told = process.status.update(|status| (status.consistent, status.phase, status.gaps, status.epoch));
             let (consistent, state, gaps, its_epoch) = told;
             if consistent && state == Phase::Gap {
-                return Err(format!("P6: process {} reports a consistent copy during a gap", process.pid));
+                return Err(format!("P6: process {} reports a consistent replica during a gap", process.pid));
             }
             let owns = process.fresh && Some(its_epoch) == epoch;
             let knows_all = !self.oracle.moves && !self.oracle.has_hidden_gap();
             if consistent && owns && knows_all && !self.oracle.is_consistent() {
                 return Err(format!(
-                    "process {} reports a consistent copy, but the sink is not consistent",
+                    "process {} reports a consistent replica, but the sink is not consistent",
                     process.pid
                 ));
             }
             // A process that starts without the source has only the record to go by.
             if consistent && owns && knows_all && !is_recorded() {
-                return Err(format!("process {} reports a consistent copy, but the record does not", process.pid));
+                return Err(format!("process {} reports a consistent replica, but the record does not", process.pid));
             }
             self.report.gaps += gaps - process.gaps;
             process.gaps = gaps;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use driftless_core::model::{PartitionId, Position, StreamId};
+use driftless_core::model::{PartitionId, PipelineId, Position};
 use driftless_engine::clock::Clock as _;
 use driftless_engine::plan;
 use driftless_engine::status::Phase;
@@ -101,7 +101,7 @@ fn late_duplicate_of_a_commit_changes_nothing() {
     run.until_equal();
     run.sink.plan(script(&[(Site::Commit, Outcome::Late)]));
     put(&run, "/k", "older");
-    run.until("the first copy of the commit is still under way", |run| run.sink.late() == 1);
+    run.until("the initial snapshot of the commit is still under way", |run| run.sink.late() == 1);
     run.until_equal();
     put(&run, "/k", "newer");
     run.until_equal();
@@ -128,11 +128,11 @@ fn staging_owner_keeps_its_lanes_until_it_is_suspended() {
     run.world.transact(
         &(0..200).map(|n| Write::Put(0, format!("/much/{n}").into(), [vec![b'v'; 40], vec![]])).collect::<Vec<_>>(),
     );
-    let epoch = |run: &Run| run.sink.record(&StreamId::new("simulated")).map(|record| record.lanes[0].epoch);
+    let epoch = |run: &Run| run.sink.record(&PipelineId::new("simulated")).map(|record| record.lanes[0].epoch);
     let (before, begun) = (epoch(&run), run.machine.clock.now());
-    let number = run.sink.record(&StreamId::new("simulated")).unwrap().lanes[0].number;
+    let number = run.sink.record(&PipelineId::new("simulated")).unwrap().lanes[0].number;
     run.until("a minute has passed", |run| run.machine.clock.now() >= begun + Duration::from_secs(60));
-    let record = run.sink.record(&StreamId::new("simulated")).unwrap();
+    let record = run.sink.record(&PipelineId::new("simulated")).unwrap();
     assert!(
         record.lanes[0].number <= number + 1 && record.lanes[0].heartbeat > 10,
         "the owner must stage all the time: {record:?}"
@@ -159,7 +159,7 @@ fn a_crash_between_the_pins_of_two_lanes_pins_again() {
     let pid = run.start("first", false);
     let pin = PartitionId::new("!snapshot/1");
     run.until("one lane is pinned and the other is not", |run| {
-        let record = run.sink.record(&StreamId::new("simulated"));
+        let record = run.sink.record(&PipelineId::new("simulated"));
         record.is_some_and(|record| record.lanes.iter().filter(|lane| lane.checkpoint.names(&pin)).count() == 1)
     });
     run.kill(pid);
@@ -181,7 +181,7 @@ fn shard_split_during_the_copy_keeps_key_order() {
     scans[10].1 = Outcome::Hold;
     run.world.plan(script(&scans));
     run.start("first", false);
-    run.until("the copy has some of the rows", |run| (1..30).contains(&run.sink.rows().len()));
+    run.until("the replica has some of the rows", |run| (1..30).contains(&run.sink.rows().len()));
     (0..30).for_each(|n| put(&run, &format!("/k/{n}"), "in the parent"));
     assert!(run.world.split(0));
     (0..30).for_each(|n| put(&run, &format!("/k/{n}"), "in a child"));
@@ -274,7 +274,7 @@ fn gap_is_resynced_even_if_the_old_position_works_again() {
     let pid = run.start("first", false);
     let scope = plan::scope("everything");
     run.until("the stream's record shows the gap", |run| {
-        let record = run.sink.record(&StreamId::new("simulated")).unwrap();
+        let record = run.sink.record(&PipelineId::new("simulated")).unwrap();
         record.lanes.iter().all(|lane| !lane.checkpoint.names(&scope))
     });
     run.kill(pid);
@@ -323,7 +323,7 @@ fn second_process_stands_by_until_the_first_dies() {
     run.until("a minute has passed", |run| run.now() > begun + Duration::from_secs(60));
     let standby = run.status(second).unwrap();
     assert_eq!(standby.phase, Phase::Standby);
-    assert!(!standby.frontier.tail().is_empty(), "the status of a standby must show what the copy holds");
+    assert!(!standby.frontier.tail().is_empty(), "the status of a standby must show what the replica holds");
     assert!(run.status(first).is_some_and(|status| status.consistent));
     run.kill(first);
     let died = run.now();

@@ -13,7 +13,7 @@ use driftless_core::conditional::{Claimed, ConditionalSink, Neighbours, Records,
 use driftless_core::convert::Largest;
 use driftless_core::error::Result;
 use driftless_core::ledger::Takeover;
-use driftless_core::model::{Checkpoint, Claim, Layout, StreamId, Table};
+use driftless_core::model::{Checkpoint, Claim, Layout, PipelineId, Table};
 use driftless_core::sink::Limits;
 use etcd_client::{Compare, CompareOp, DeleteOptions, GetOptions, Txn, TxnOp};
 
@@ -80,8 +80,8 @@ impl Records for Prefix {
         if create { self.measured.learn(&self.cluster).await } else { Ok(()) }
     }
 
-    async fn read(&self, stream: &StreamId) -> Result<Option<StoredStream<Own>>> {
-        let attempt = format!("read the record of stream {stream}");
+    async fn read(&self, stream: &PipelineId) -> Result<Option<StoredStream<Own>>> {
+        let attempt = format!("read the record of pipeline {stream}");
         let names = Names::new(stream);
         let lanes = TxnOp::get(names.lanes(), Some(GetOptions::new().with_prefix()));
         let txn = Txn::new().and_then([TxnOp::get(names.stream(), None), TxnOp::get(names.base(), None), lanes]);
@@ -92,15 +92,15 @@ impl Records for Prefix {
         names.read(record, base, lanes).map_err(|error| error.during(&attempt))
     }
 
-    async fn neighbours(&self, stream: &StreamId) -> Result<Neighbours<i64>> {
-        let attempt = "read the records of all streams";
+    async fn neighbours(&self, stream: &PipelineId) -> Result<Neighbours<i64>> {
+        let attempt = "read the records of all pipelines";
         let asked = self.cluster.ask(attempt, |live| live.get(ledger::streams(), GetOptions::new().with_prefix()));
         let answer = asked.await?;
         let proof = answer.header().map_or(0, etcd_client::ResponseHeader::revision);
         let (options, ours) = (self.cluster.options(), Names::new(stream).stream());
         let here = span(options.layout, &options.prefix);
         let mut streams = Vec::new();
-        let marks = Names::new(&StreamId::new("!")).stream();
+        let marks = Names::new(&PipelineId::new("!")).stream();
         for row in answer.0.kvs.iter().filter(|row| row.key != ours && !row.key.starts_with(&marks)) {
             let other = ledger::read_stream(&row.value).map_err(|error| error.during(attempt))?;
             let layout = if other.layout.starts_with("raw ") { Layout::Raw } else { Layout::Teleport };
@@ -139,22 +139,22 @@ impl Records for Prefix {
         Ok(Some(Claimed { record, positions, lane: EtcdLane::new(self, claim, lane, &found) }))
     }
 
-    async fn heartbeat(&self, stream: &StreamId, lane: u16, known: &StoredStream<Own>) -> Result<()> {
+    async fn heartbeat(&self, stream: &PipelineId, lane: u16, known: &StoredStream<Own>) -> Result<()> {
         let Some(found) = known.record.lanes.get(usize::from(lane)) else { return Ok(()) };
         let names = Names::new(stream).lane(known.own.division, lane);
         let txn = Txn::new()
             .when([Compare::value(names.epoch(), CompareOp::Equal, ledger::text(found.epoch))])
             .and_then([TxnOp::put(names.heartbeat(), format!("{} {}", found.epoch, found.heartbeat + 1), None)]);
-        self.cluster.write(&format!("send a heartbeat for lane {lane} of stream {stream}"), txn).await.map(drop)
+        self.cluster.write(&format!("send a heartbeat for lane {lane} of pipeline {stream}"), txn).await.map(drop)
     }
 
-    async fn forget(&self, stream: &StreamId, known: &StoredStream<Own>) -> Result<bool> {
+    async fn forget(&self, stream: &PipelineId, known: &StoredStream<Own>) -> Result<bool> {
         let names = Names::new(stream);
         let lanes = TxnOp::delete(names.lanes(), Some(DeleteOptions::new().with_prefix()));
         let txn = Txn::new()
             .when([Compare::mod_revision(names.stream(), CompareOp::Equal, known.own.revision)])
             .and_then([TxnOp::delete(names.stream(), None), TxnOp::delete(names.base(), None), lanes]);
-        Ok(self.cluster.write(&format!("forget stream {stream}"), txn).await?.is_some())
+        Ok(self.cluster.write(&format!("forget pipeline {stream}"), txn).await?.is_some())
     }
 
     async fn create_tables(&self, _: &[Arc<Table>]) -> Result<()> {

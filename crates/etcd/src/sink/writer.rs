@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use driftless_core::conditional::{Answer, Lane};
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Checkpoint, Claim, Commit, Op, StreamId, shown};
+use driftless_core::model::{Checkpoint, Claim, Commit, Op, PipelineId, shown};
 use etcd_client::{Compare, CompareOp, Error as ClientError, Txn, TxnOp};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -33,7 +33,7 @@ const ATTEMPT: &str = "send a transaction";
 /// Sends the commits of one lane, under the epoch of one claim.
 pub struct EtcdLane {
     prefix: Arc<Prefix>,
-    stream: StreamId,
+    stream: PipelineId,
     names: LaneNames,
     epoch: u64,
     create_revision: i64,
@@ -96,7 +96,7 @@ impl EtcdLane {
             // The clear does not fit into one transaction with the changes after it.
             match self.compare(commit.number, vec![folded.clear()]).await? {
                 Ok(Answer::Applied) => tracing::warn!(
-                    stream = self.stream.as_str(),
+                    pipeline = self.stream.as_str(),
                     "deleted the destination's items in a separate transaction, because the delete and the new items \
                      did not fit into one"
                 ),

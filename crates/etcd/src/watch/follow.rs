@@ -235,7 +235,7 @@ impl Follower {
         self.next_count = now + COUNT_EVERY;
         let overdue = self.refresh.due.overdue(now);
         self.shared.overdue(overdue);
-        gauge!(names::LEASES_OVERDUE, "stream" => self.reader.cluster.options().stream.clone()).set(overdue as f64);
+        gauge!(names::LEASES_OVERDUE, "pipeline" => self.reader.cluster.options().stream.clone()).set(overdue as f64);
     }
 
     async fn take(&mut self, update: Update) -> Result<()> {

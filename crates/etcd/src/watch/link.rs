@@ -185,8 +185,8 @@ async fn check_history(reader: &Reader, cursor: i64) -> Result<()> {
     }
     let Err(error) = reader.probe_revision(ATTEMPT, cursor).await? else { return Ok(()) };
     let why = match cause(&error) {
-        Cause::Compacted => format!("has compacted the changes after revision {cursor}, which the copy still needs"),
-        Cause::Future => format!("has not reached the copy's revision {cursor}: it was restored from a backup"),
+        Cause::Compacted => format!("has compacted the changes after revision {cursor}, which the replica still needs"),
+        Cause::Future => format!("has not reached the replica's revision {cursor}: it was restored from a backup"),
         _ => return Err(reader.cluster.fault(ATTEMPT, &error)),
     };
     Err(Error::position_lost(format!("cannot {ATTEMPT}: the cluster {why}")))

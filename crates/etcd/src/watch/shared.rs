@@ -103,7 +103,7 @@ impl Shared {
         if overdue > 0 {
             return Some(format!(
                 "driftless is late in checking {overdue} leases of the source for renewals, so keys that the source \
-                 keeps alive may expire in the copy; raise `lease_budget` (now {budget} requests a second), or find \
+                 keeps alive may expire in the replica; raise `lease_budget` (now {budget} requests a second), or find \
                  out why the destination is slow"
             ));
         }

@@ -38,14 +38,14 @@ pub(crate) async fn open(reader: &Reader, shared: &Arc<Shared>, from: &Checkpoin
 fn check_lag(revision: i64, newest: i64) -> Result<()> {
     if revision > newest {
         return Err(Error::position_lost(format!(
-            "cannot {ATTEMPT}: the cluster is at revision {newest}, but the copy is already at {revision}: the cluster \
-             was restored from a backup"
+            "cannot {ATTEMPT}: the cluster is at revision {newest}, but the replica is already at {revision}: the \
+             cluster was restored from a backup"
         )));
     }
     if newest - revision > MAX_LAG {
         return Err(Error::position_lost(format!(
-            "cannot {ATTEMPT}: the copy is {} revisions behind, which is too far: the cluster would accept no writes \
-             while sending that backlog",
+            "cannot {ATTEMPT}: the replica is {} revisions behind, which is too far: the cluster would accept no \
+             writes while sending that backlog",
             newest - revision
         )));
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use driftless_core::model::{Layout, StreamId};
+use driftless_core::model::{Layout, PipelineId};
 use driftless_etcd::body::Body;
 use driftless_etcd::{Cluster, EtcdSink, EtcdSource, EtcdStore, Options, Role};
 use driftless_testkit::conformance::Rig;
@@ -28,7 +28,7 @@ fn rig_of(server: &'static Etcd, layout: Layout) -> Rig {
         store: Arc::new(EtcdStore::new(&cluster)),
         sink_store: Arc::new(EtcdStore::new(&copied)),
         sink: Arc::new(EtcdSink::new(&copied)),
-        stream: StreamId::new(copy.trim_matches('/')),
+        stream: PipelineId::new(copy.trim_matches('/')),
         write: Box::new(move |all| {
             let stored = |key: &Vec<u8>| [prefix.as_bytes(), key].concat();
             let value = |value: &Vec<u8>| match layout {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault};
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Layout, Micros, Op, Owner, PartitionId, Position, Scope,
-    Steps, StreamId,
+    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Layout, Micros, Op, Owner, PartitionId, PipelineId,
+    Position, Scope, Steps,
 };
 use driftless_core::sink::{Sink, Writer};
 use driftless_etcd::body::Body;
@@ -35,8 +35,8 @@ fn into(server: &Etcd, change: impl FnOnce(&mut Options)) -> Rig {
 }
 
 impl Rig {
-    fn stream(&self) -> StreamId {
-        StreamId::new(self.prefix.trim_matches('/'))
+    fn stream(&self) -> PipelineId {
+        PipelineId::new(self.prefix.trim_matches('/'))
     }
 
     fn asking(&self, seen_epoch: Option<u64>) -> Claim {

@@ -109,7 +109,7 @@ pub(super) struct Appender {
 
 fn describe(held: &Held) -> String {
     match &held.by {
-        Holder::Reader(name) => format!("stream {name}"),
+        Holder::Reader(name) => format!("pipeline {name}"),
         Holder::Snapshot(number) => format!("snapshot {number}"),
     }
 }
@@ -263,9 +263,9 @@ impl Appender {
                 && error.fault() != Fault::Transient
             {
                 tracing::warn!(
-                    stream = name,
+                    pipeline = name,
                     %error,
-                    "could not save how far this stream has read; the journal keeps more than it needs"
+                    "could not save how far this pipeline has read; the journal keeps more than it needs"
                 );
             }
         }
@@ -320,7 +320,7 @@ impl Appender {
             tracing::warn!(
                 by = %describe(held),
                 bytes = done.bytes,
-                "the journal exceeds its limits, because a stream or snapshot (see `by`) still needs the journal's \
+                "the journal exceeds its limits, because a pipeline or snapshot (see `by`) still needs the journal's \
                  oldest data"
             );
         }
@@ -329,8 +329,8 @@ impl Appender {
             match &outrun.by {
                 Holder::Reader(_) => tracing::error!(
                     by = %describe(outrun),
-                    "the journal reached `max_bytes` and removed changes that this stream still needs; the stream will \
-                     resync"
+                    "the journal reached `max_bytes` and removed changes that this pipeline still needs; the pipeline \
+                     will resync"
                 ),
                 Holder::Snapshot(_) => tracing::error!(
                     by = %describe(outrun),

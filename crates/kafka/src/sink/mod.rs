@@ -15,7 +15,7 @@ use driftless_core::ledger::{
     Takeover, {self},
 };
 use driftless_core::model::{
-    Backend, Claim, Finding, LaneRecord, Layout, Micros, Position, StreamId, StreamMark, StreamRecord, Table,
+    Backend, CheckpointEntry, Claim, Finding, LaneRecord, Layout, Micros, PipelineId, PipelineRecord, Position, Table,
 };
 use driftless_core::sink::{Limits, Sink, Writer};
 use driftless_core::source::Fut;
@@ -126,7 +126,7 @@ impl KafkaSink {
         let mut lane = before.as_ref().and_then(|before| before.lanes.first().cloned()).unwrap_or_default();
         lane.epoch += 1;
         if self.renew_lineage(&mut state)? && !lane.checkpoint.is_empty() {
-            lane.checkpoint.advance(&StreamMark::Replaced.id(), &Position::End);
+            lane.checkpoint.advance(&CheckpointEntry::Replaced.id(), &Position::End);
         }
         state.stream = Some(Stream {
             name: claim.stream.to_string(),
@@ -146,7 +146,7 @@ impl KafkaSink {
 
     /// Waits until readers see the claim with this epoch. Otherwise the next session could conclude that another
     /// process made this claim.
-    fn wait_until_visible(&self, stream: &StreamId, epoch: u64) -> Result<()> {
+    fn wait_until_visible(&self, stream: &PipelineId, epoch: u64) -> Result<()> {
         let begun = Instant::now();
         while begun.elapsed() < self.topic.timing().limits.broker {
             let record = self.topic.read()?.record(stream)?;
@@ -167,7 +167,7 @@ impl KafkaSink {
         let offsets = offsets.collect::<Result<Vec<_>>>()?;
         let new_name = || uuid::Uuid::new_v4().simple().to_string()[..12].to_owned();
         if state.identity.is_empty() {
-            (state.format, state.identity) = (StreamRecord::FORMAT, new_name());
+            (state.format, state.identity) = (PipelineRecord::FORMAT, new_name());
             state.contents = contents(self.catalog.layout, self.catalog.backend);
         } else if offsets.iter().enumerate().any(|(index, offsets)| state.has_lost(index, *offsets)) {
             let topic = options.topic.as_str();
@@ -184,7 +184,7 @@ impl KafkaSink {
 
     /// Removes the stream's record. The rest of the state stays, so appliers can still read the topic, and
     /// their lag grows.
-    fn release(&self, stream: &StreamId, seen: &StreamRecord) -> Result<()> {
+    fn release(&self, stream: &PipelineId, seen: &PipelineRecord) -> Result<()> {
         let unclaimed = || {
             let metadata = self.topic.read()?;
             let Some(now) = metadata.record(stream)? else { return Ok(None) };
@@ -205,7 +205,7 @@ impl Sink for KafkaSink {
         Limits { changes: MAX_CHANGES, bytes, stage: false, in_flight: 1 }
     }
 
-    fn inspect<'a>(&'a self, stream: &'a StreamId) -> Fut<'a, Option<StreamRecord>> {
+    fn inspect<'a>(&'a self, stream: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
         Box::pin(async { self.topic.run(|topic| topic.read()).await?.record(stream) })
     }
 
@@ -248,7 +248,7 @@ impl Sink for KafkaSink {
         })
     }
 
-    fn forget<'a>(&'a self, stream: &'a StreamId, seen: &'a StreamRecord) -> Fut<'a, ()> {
+    fn forget<'a>(&'a self, stream: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
         let (stream, seen) = (stream.clone(), seen.clone());
         self.run(move |sink, _| sink.release(&stream, &seen))
     }

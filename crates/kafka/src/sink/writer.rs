@@ -16,7 +16,7 @@ use driftless_core::convert::AUTH_SERVERS;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::ledger::CommitState;
 use driftless_core::model::{
-    Changes, Commit, LaneRecord, Layout, Micros, Op, Position, Row, Slice, StreamMark, Table, shown,
+    Changes, CheckpointEntry, Commit, LaneRecord, Layout, Micros, Op, Position, Row, Slice, Table, shown,
 };
 use driftless_core::sink::Writer;
 use driftless_core::source::Fut;
@@ -251,7 +251,7 @@ impl Lane {
         let before = self.inspected.replace((Instant::now(), partitions));
         let has_changed = before.is_none_or(|(_, had)| had != partitions);
         if let Some(grown) = admin::unused_partitions(topic, partitions).filter(|_| has_changed) {
-            tracing::warn!(mend = grown.advice, "{}", grown.what);
+            tracing::warn!(fix = grown.advice, "{}", grown.what);
         }
         Ok(())
     }
@@ -328,7 +328,7 @@ impl Lane {
 
     /// Makes the stream resync after this commit. `why` says what is wrong with the topic.
     fn resync(&mut self, why: &str) {
-        self.record.checkpoint.advance(&StreamMark::Replaced.id(), &Position::End);
+        self.record.checkpoint.advance(&CheckpointEntry::Replaced.id(), &Position::End);
         let attempt = self.sink.topic.attempt("write to");
         self.restart = Some(format!("cannot {attempt}: {why}; a resync writes the rows again"));
     }

@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Layout, StreamId, StreamRecord, Table};
+use driftless_core::model::{Layout, PipelineId, PipelineRecord, Table};
 use driftless_core::source::Fut;
 use driftless_core::timing::Timing;
 use parking_lot::Mutex;
@@ -124,7 +124,7 @@ pub(crate) struct Metadata {
 
 impl Metadata {
     /// Returns the record of `stream`; `None` if `stream` does not write this topic.
-    pub(crate) fn record(&self, stream: &StreamId) -> Result<Option<StreamRecord>> {
+    pub(crate) fn record(&self, stream: &PipelineId) -> Result<Option<PipelineRecord>> {
         self.state.as_ref().map_or(Ok(None), |state| state.record(stream))
     }
 }

@@ -67,8 +67,8 @@ pub async fn slot(client: &Client, options: &Options, endpoint: &Endpoint, facts
     if !state.failover && facts.provider() == Provider::SelfHosted && has_standbys(client).await? {
         findings.push(Finding::warning(
             format!("slot {name} is not copied to standbys, so a failover causes a gap"),
-            "with PostgreSQL 17 or later, drop the slot and let driftless create it again; the next run then resyncs the \
-             copy",
+            "with PostgreSQL 17 or later, drop the slot and let driftless create it again; the next run then resyncs \
+             the replica",
         ));
     }
     Ok(findings)

@@ -137,8 +137,8 @@ pub fn refuse_foreign(state: &SlotState, name: &str, ours: &str, endpoint: &Endp
     if state.synced {
         // Not a Config error: after the standby is promoted, driftless can use the slot.
         return Err(Error::refused(format!(
-            "cannot use replication slot {name}: this server is a standby, and has only a copy of the slot; name the \
-             primary in `src`"
+            "cannot use replication slot {name}: this server is a standby, and has only a copy of the slot; name \
+             the primary in `src`"
         )));
     }
     Ok(())

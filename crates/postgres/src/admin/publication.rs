@@ -266,7 +266,7 @@ pub async fn withdraw(client: &Client, (name, manage): (&str, bool), oid: u32) -
     }
     let keyless = keyless_tables(client, name).await?;
     if keyless.is_empty() {
-        let why = "the table had no key for a while, so the copy lacks some of its changes: a resync follows";
+        let why = "the table had no key for a while, so the replica lacks some of its changes: a resync follows";
         return Err(Error::position_lost(why));
     }
     Err(Error::refused(format!(

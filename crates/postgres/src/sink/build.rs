@@ -345,8 +345,8 @@ pub async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> Result<
                 table = %shape.full_name(),
                 lacks = refused.join(", "),
                 "could not build unique indexes, because rows of the destination conflict; driftless tries again when \
-                 the copy is consistent, and at each start. If the source has the same rows, its own index is damaged: \
-                 `reindex` it there"
+                 the replica is consistent, and at each start. If the source has the same rows, its own index is \
+                 damaged: `reindex` it there"
             );
         }
     }

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::{LaneState, refuse_other_layout};
-use driftless_core::model::{Checkpoint, Claim, LaneRecord, Layout, StreamRecord};
+use driftless_core::model::{Checkpoint, Claim, LaneRecord, Layout, PipelineRecord};
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
@@ -44,7 +44,7 @@ pub async fn claim(destination: &Arc<Destination>, claim: &Claim) -> Result<(Lan
     }
     create_tables(&session, destination.layout).await?;
     let (record, foreign) = raise_epoch(&session, destination.layout, claim).await?;
-    tracing::debug!(stream = %claim.stream, lane = claim.lane, epoch = record.epoch, "claimed");
+    tracing::debug!(pipeline = %claim.stream, lane = claim.lane, epoch = record.epoch, "claimed");
     warn_about_settings(&session, destination.layout);
     let lane = Lane::new(destination, claim, foreign, session, &record);
     Ok((record, lane))
@@ -203,8 +203,8 @@ fn admit(claim: &Claim, found: Option<&LaneRow>) -> Result<()> {
 
 /// Changes the number of lanes. Each new lane starts at the frontier, the checkpoint that all old lanes have reached. A
 /// new lane has no owner (`open` is false) until it is claimed. Returns the frontier.
-async fn change_lane_count(client: &Client, claim: &Claim, record: &StreamRecord) -> Result<Checkpoint> {
-    let broken = |error| translate(&error, format!("change the number of lanes of stream {}", claim.stream));
+async fn change_lane_count(client: &Client, claim: &Claim, record: &PipelineRecord) -> Result<Checkpoint> {
+    let broken = |error| translate(&error, format!("change the number of lanes of pipeline {}", claim.stream));
     let frontier = record.frontier();
     let text = "update driftless.lane set open = false where stream = $1";
     client.execute(text, &[&claim.stream.as_str()]).await.map_err(broken)?;
@@ -228,7 +228,7 @@ async fn record_claim(client: &Client, claim: &Claim, epoch: i64) -> Result<bool
     let text = "insert into driftless.stream (name, format, owner, layout, extent, lanes, foreign_data) \
         values ($1, $2, $3, $4, $5, $6, $7) on conflict (name) do update set owner = excluded.owner, \
         extent = excluded.extent, lanes = excluded.lanes, refreshed = now() returning foreign_data";
-    let format = i32::try_from(StreamRecord::FORMAT).unwrap_or_default();
+    let format = i32::try_from(PipelineRecord::FORMAT).unwrap_or_default();
     let (owner, layout, extent) = (&claim.owner.0, &scope.layout, &scope.extent);
     client.query_one_scalar(text, &[&stream, &format, owner, layout, extent, &lanes, &claim.foreign]).await
 }

@@ -6,7 +6,7 @@
 
 use driftless_core::error::Result;
 use driftless_core::ledger::refuse_if_claimed;
-use driftless_core::model::{StreamId, StreamRecord};
+use driftless_core::model::{PipelineId, PipelineRecord};
 use tokio_postgres::Client;
 
 use super::{claim, ledger};
@@ -28,13 +28,13 @@ const MAY_DROP_SCHEMA: &str = "\
     and exists (select from pg_namespace where nspname = 'driftless' and pg_has_role(nspowner, 'usage'))";
 
 /// Removes the records of a stream: see [`driftless_core::sink::Sink::forget`].
-pub async fn forget(destination: &Destination, stream: &StreamId, seen: &StreamRecord) -> Result<()> {
+pub async fn forget(destination: &Destination, stream: &PipelineId, seen: &PipelineRecord) -> Result<()> {
     let session = Session::open(destination).await?;
     let client = &session.client;
     if !ledger::is_complete(client).await? {
         return Ok(());
     }
-    let broken = |error| translate(&error, format!("forget stream {stream}"));
+    let broken = |error| translate(&error, format!("forget pipeline {stream}"));
     client.batch_execute(claim::BEGIN).await.map_err(broken)?;
     let removed = remove(client, stream, seen).await;
     let end = if removed.is_ok() { "commit" } else { "rollback" };
@@ -42,8 +42,8 @@ pub async fn forget(destination: &Destination, stream: &StreamId, seen: &StreamR
     removed
 }
 
-async fn remove(client: &Client, stream: &StreamId, seen: &StreamRecord) -> Result<()> {
-    let broken = |error| translate(&error, format!("forget stream {stream}"));
+async fn remove(client: &Client, stream: &PipelineId, seen: &PipelineRecord) -> Result<()> {
+    let broken = |error| translate(&error, format!("forget pipeline {stream}"));
     // Take the locks in the same order as a claim, to avoid a deadlock: first the stream's lock, then the lock for
     // creating records.
     for name in [stream.as_str(), ""] {

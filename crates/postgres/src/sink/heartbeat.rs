@@ -9,7 +9,7 @@
 //! The previous owner may keep updating its row, but readers use only the row of the lane's current epoch.
 
 use driftless_core::error::Result;
-use driftless_core::model::StreamId;
+use driftless_core::model::PipelineId;
 use tokio::sync::Mutex;
 use tokio_postgres::Client;
 use tokio_postgres::types::Type;
@@ -37,8 +37,8 @@ pub struct Heartbeats(Mutex<Option<Client>>);
 
 impl Heartbeats {
     /// Sends a heartbeat for a lane: see [`driftless_core::sink::Sink::heartbeat`].
-    pub async fn send(&self, destination: &Destination, stream: &StreamId, lane: u16, epoch: u64) -> Result<()> {
-        let broken = |error| translate(&error, format!("send a heartbeat for lane {lane} of stream {stream}"));
+    pub async fn send(&self, destination: &Destination, stream: &PipelineId, lane: u16, epoch: u64) -> Result<()> {
+        let broken = |error| translate(&error, format!("send a heartbeat for lane {lane} of pipeline {stream}"));
         let mut held = self.0.lock().await;
         // The client goes back into `held` only after the server has answered. So a cancelled heartbeat closes its
         // session.

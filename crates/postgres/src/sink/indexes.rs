@@ -37,7 +37,7 @@ pub async fn differences(session: &Session, target: &Target, shape: &Shape) -> R
     for (name, _, _) in found.iter().filter(|(_, text, is_unique)| *is_unique && !at_source.contains(&elements(text))) {
         let what = format!(
             "table {:?} has the unique constraint or index {name:?}, which the source's table lacks: if two rows of \
-             the source violate it, the copy stops",
+             the source violate it, the pipeline stops",
             target.name
         );
         let advice = "if the source can have such rows, drop this constraint or index";

@@ -12,7 +12,7 @@
 
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::refuse_other_format;
-use driftless_core::model::{Checkpoint, LaneRecord, Owner, PartitionId, Scope, StreamId, StreamRecord};
+use driftless_core::model::{Checkpoint, LaneRecord, Owner, PartitionId, PipelineId, PipelineRecord, Scope};
 use tokio_postgres::Client;
 
 use crate::conn::translate;
@@ -87,8 +87,8 @@ pub async fn feeder(client: &Client, prefix: &str) -> Result<Option<String>> {
 ///
 /// # Errors
 /// Config for records of a format that this program does not know; Corrupt for records that contradict themselves.
-pub async fn inspect(client: &Client, stream: &StreamId) -> Result<Option<StreamRecord>> {
-    let broken = |error| translate(&error, format!("read the records of stream {stream}"));
+pub async fn inspect(client: &Client, stream: &PipelineId) -> Result<Option<PipelineRecord>> {
+    let broken = |error| translate(&error, format!("read the records of pipeline {stream}"));
     let (has_records, has_heartbeats) = present(client).await?;
     if !has_records {
         return Ok(None);
@@ -112,8 +112,8 @@ pub async fn inspect(client: &Client, stream: &StreamId) -> Result<Option<Stream
 
 /// Like [`inspect`], but runs in the caller's transaction and does not read the heartbeat counters. The schema
 /// `driftless` and its tables must exist.
-pub async fn read(client: &Client, stream: &StreamId) -> Result<Option<StreamRecord>> {
-    let broken = |error| translate(&error, format!("read the records of stream {stream}"));
+pub async fn read(client: &Client, stream: &PipelineId) -> Result<Option<PipelineRecord>> {
+    let broken = |error| translate(&error, format!("read the records of pipeline {stream}"));
     let name = stream.as_str();
     // If another stream has `foreign_data` set, this stream counts as foreign too. The other stream was started with
     // `force`, so it may have written into this stream's tables. Names that begin with `!` are marks of `promote`, not
@@ -125,11 +125,11 @@ pub async fn read(client: &Client, stream: &StreamId) -> Result<Option<StreamRec
     let (format, lanes): (i32, i32) = (get(&row, 0)?, get(&row, 4)?);
     refuse_other_format(format)?;
     let count = u16::try_from(lanes).ok().filter(|&count| count > 0).ok_or_else(|| {
-        Error::corrupt(format!("cannot read the records of stream {stream}: the number of lanes is invalid: {lanes}"))
+        Error::corrupt(format!("cannot read the records of pipeline {stream}: the number of lanes is invalid: {lanes}"))
     })?;
     let scope = Scope { layout: get(&row, 2)?, extent: get(&row, 3)?, lanes: count };
-    let mut record = StreamRecord {
-        format: StreamRecord::FORMAT,
+    let mut record = PipelineRecord {
+        format: PipelineRecord::FORMAT,
         owner: Owner(get(&row, 1)?),
         scope,
         foreign: get(&row, 5)?,
@@ -149,17 +149,19 @@ pub async fn read(client: &Client, stream: &StreamId) -> Result<Option<StreamRec
     Ok(Some(record))
 }
 
-fn lane_of(record: &mut StreamRecord, lane: i32) -> Result<&mut LaneRecord> {
+fn lane_of(record: &mut PipelineRecord, lane: i32) -> Result<&mut LaneRecord> {
     let index = usize::try_from(lane).ok();
     index.and_then(|index| record.lanes.get_mut(index)).ok_or_else(|| {
-        Error::corrupt(format!("cannot read a stream's records: they name lane {lane}, which the stream does not have"))
+        Error::corrupt(format!(
+            "cannot read a pipeline's records: they name lane {lane}, which the stream does not have"
+        ))
     })
 }
 
 /// Replaces all positions of a stream, in the caller's transaction: each of the lanes `0..lanes` gets the checkpoint
 /// `to`.
-pub async fn reset_positions(client: &Client, stream: &StreamId, lanes: u16, to: &Checkpoint) -> Result<()> {
-    let broken = |error| translate(&error, format!("write the records of stream {stream}"));
+pub async fn reset_positions(client: &Client, stream: &PipelineId, lanes: u16, to: &Checkpoint) -> Result<()> {
+    let broken = |error| translate(&error, format!("write the records of pipeline {stream}"));
     let name = stream.as_str();
     client.execute("delete from driftless.position where stream = $1", &[&name]).await.map_err(broken)?;
     let partitions: Vec<&str> = to.iter().map(|(partition, _)| partition.as_str()).collect();

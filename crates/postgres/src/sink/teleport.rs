@@ -3,7 +3,7 @@
 //! Invariant: an existing `kv` is checked and never altered.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Layout, Position, StreamMark};
+use driftless_core::model::{CheckpointEntry, Layout, Position};
 
 use crate::conn::translate;
 use crate::writer::session::Session;
@@ -41,7 +41,7 @@ pub async fn create_tables(session: &Session) -> Result<()> {
         for statement in ddl::before_load(&shape)?.into_iter().chain(ddl::after_load(&shape)) {
             client.batch_execute(&statement).await.map_err(broken)?;
         }
-        let (mark, end) = (StreamMark::Replaced.id(), Position::End.to_string());
+        let (mark, end) = (CheckpointEntry::Replaced.id(), Position::End.to_string());
         client.execute(REPLACED, &[&format!("{} %", Layout::Teleport), &mark.as_str(), &end]).await.map_err(broken)?;
     }
     for statement in ddl::teleport_version(schema) {

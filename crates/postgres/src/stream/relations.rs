@@ -213,7 +213,7 @@ async fn refuse_missing_values(before: &Shape, relation: &Relation<'_>, definiti
     }
     Err(Error::position_lost(format!(
         "its column {:?} was altered or left out of the publication at the source, so the stream lacks some of the \
-         column's values; driftless resyncs the copy automatically",
+         column's values; driftless resyncs the replica automatically",
         column.name
     )))
 }
@@ -295,7 +295,7 @@ fn with_columns(mut now: Shape, columns: Vec<Column>, relation: &Relation<'_>) -
     // The next changes were logged with the old key, but the destination already identifies rows by the new one.
     let Some(indexes) = indexes else {
         return Err(Error::position_lost(
-            "the table's key was changed at the source; driftless resyncs the copy automatically",
+            "the table's key was changed at the source; driftless resyncs the replica automatically",
         ));
     };
     (now.key, now.columns) = (indexes, columns);

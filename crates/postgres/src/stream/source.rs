@@ -151,7 +151,7 @@ impl PostgresSource {
 
         if waits_for(&setting(&mut conn, "synchronous_standby_names").await?, self.feed.application_name()) {
             tracing::warn!(
-                stream = self.options.stream,
+                pipeline = self.options.stream,
                 "synchronous_standby_names counts driftless as a standby, so commits at the source may wait for the \
                  destination: `driftless check` prints the statement that corrects this setting"
             );
@@ -196,7 +196,7 @@ impl PostgresSource {
         let mut until = self.whole_until.lock();
         if self.watch.link().is_some_and(|last| last.decode_failed()) {
             tracing::warn!(
-                stream = self.options.stream,
+                pipeline = self.options.stream,
                 "the source's server failed to decode a transaction that was still open, so driftless asks \
                  only for committed transactions until it reaches log position {flushed}"
             );

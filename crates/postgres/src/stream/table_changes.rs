@@ -253,12 +253,12 @@ impl Differences {
                 list(added.iter())
             ),
             ([], attached, _) => format!(
-                "partitions that already held rows were attached to {}; driftless resyncs the copy automatically",
+                "partitions that already held rows were attached to {}; driftless resyncs the replica automatically",
                 list(attached.iter())
             ),
             (incomplete, ..) => format!(
                 "the stream lacks row changes of {}, because the table or the publication was altered; driftless \
-                 resyncs the copy automatically",
+                 resyncs the replica automatically",
                 list(incomplete.iter())
             ),
         };

@@ -193,7 +193,7 @@ async fn run(shared: Arc<Shared>) {
                 // Log this only once, even if the source is away for an hour.
                 if !std::mem::replace(&mut failing, true) {
                     tracing::warn!(
-                                           stream,
+                                           pipeline = stream,
                                            %error,
                                            "could not check the slot and the tables of the source; trying again every {} s",
                     shared.options.timing.periods.slot.as_secs_f64()
@@ -222,7 +222,7 @@ async fn wait_for_next_check(shared: &Shared, held: &mut Option<Client>, publish
             && let Err(error) = shared.check_publication(client, published).await
         {
             // The next check of the slot gets the same error, and reports it.
-            tracing::debug!(stream = shared.options.stream, %error, "could not check the publication");
+            tracing::debug!(pipeline = shared.options.stream, %error, "could not check the publication");
         }
     }
 }
@@ -251,7 +251,7 @@ impl Shared {
             Step::Nothing => {}
             Step::Warn if held_back => self.log_open_transactions(client, retained).await,
             Step::Warn => tracing::warn!(
-                stream = self.options.stream,
+                pipeline = self.options.stream,
                 retained_mib = retained >> 20,
                 limit_mib = self.options.max_retained >> 20,
                 "the slot has reached half of max_retained: check whether the destination is slow or does not answer"
@@ -293,7 +293,7 @@ impl Shared {
     async fn log_open_transactions(&self, client: &Client, retained: u64) {
         let open = pin::open_transactions(client).await.unwrap_or_default().join(", ");
         tracing::warn!(
-            stream = self.options.stream,
+            pipeline = self.options.stream,
             retained_mib = retained >> 20,
             limit_mib = self.options.max_retained >> 20,
             open,
@@ -304,11 +304,12 @@ impl Shared {
 
     fn set_gauges(&self, state: &SlotState) {
         let stream = &self.options.stream;
-        gauge!(names::RETAINED, "stream" => stream.clone()).set(state.retained.unwrap_or(0) as f64);
-        gauge!(names::RETAINED_SAFE, "stream" => stream.clone()).set(state.safe.map_or(f64::NAN, |bytes| bytes as f64));
+        gauge!(names::RETAINED, "pipeline" => stream.clone()).set(state.retained.unwrap_or(0) as f64);
+        gauge!(names::RETAINED_SAFE, "pipeline" => stream.clone())
+            .set(state.safe.map_or(f64::NAN, |bytes| bytes as f64));
         for word in WAL_STATUS {
             let is = if state.wal_status.as_deref() == Some(word) { 1.0 } else { 0.0 };
-            gauge!(names::WAL_STATUS, "stream" => stream.clone(), "status" => word).set(is);
+            gauge!(names::WAL_STATUS, "pipeline" => stream.clone(), "status" => word).set(is);
         }
     }
 
@@ -319,7 +320,7 @@ impl Shared {
         let (held, limit) = (retained >> 20, self.options.max_retained >> 20);
         if !self.options.manage_slot {
             tracing::error!(
-                stream,
+                pipeline = stream,
                 "slot {slot} holds {held} MiB of WAL, max_retained is {limit} MiB, and manage.slot is off; run: \
                  select pg_terminate_backend(active_pid), pg_drop_replication_slot(slot_name) \
                  from pg_replication_slots where slot_name = '{slot}'"
@@ -327,7 +328,7 @@ impl Shared {
             return Ok(());
         }
         tracing::error!(
-            stream,
+            pipeline = stream,
             slot,
             held,
             limit,
@@ -355,7 +356,7 @@ impl Shared {
         let why = format!(
             "cannot follow PostgreSQL with slot {slot}: the slot held more WAL than max_retained ({held} MiB, the \
              limit is {limit} MiB), so driftless dropped the slot to protect the source's disk; when the destination \
-             is back, driftless resyncs the copy automatically"
+             is back, driftless resyncs the replica automatically"
         );
         self.end(Fault::PositionLost, &why);
         self.set_gauges(&SlotState::default());
@@ -397,7 +398,7 @@ impl Shared {
             format!("tables of the source that match `tables` are not replicated, or not completely: {}", diff.why)
         });
         let unreplicated = diff.blocked + diff.added.len();
-        gauge!(names::UNREPLICATED, "stream" => self.options.stream.clone()).set(unreplicated as f64);
+        gauge!(names::UNREPLICATED, "pipeline" => self.options.stream.clone()).set(unreplicated as f64);
         self.set_problem(problem);
         Ok(diff)
     }
@@ -421,7 +422,7 @@ impl Shared {
     fn set_problem(&self, problem: Option<String>) {
         let before = std::mem::replace(&mut *self.problem.lock(), problem.clone());
         if let Some(what) = problem.filter(|what| before.as_ref() != Some(what)) {
-            tracing::error!(stream = self.options.stream, "{what}");
+            tracing::error!(pipeline = self.options.stream, "{what}");
         }
     }
 }

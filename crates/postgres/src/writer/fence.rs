@@ -57,7 +57,7 @@ const RECORD: &str = "\
 /// Transient if a session does not end in time.
 pub async fn end_sessions(client: &Client, stream: &str, lane: Option<(i32, i64)>) -> Result<()> {
     let (lane, epoch) = lane.unzip();
-    let attempt = format!("end the session that previously wrote stream {stream}");
+    let attempt = format!("end the session that previously wrote pipeline {stream}");
     let broken = |error| translate(&error, &attempt);
     let end = async {
         loop {
@@ -82,7 +82,7 @@ pub async fn end_sessions(client: &Client, stream: &str, lane: Option<(i32, i64)
 /// that lagged; the stream then continues from what that replica has.
 pub async fn rejoin(client: &Client, stream: &str, lane: i32, epoch: i64, landed: u64) -> Result<u64> {
     end_sessions(client, stream, Some((lane, epoch))).await?;
-    let broken = |error| translate(&error, format!("resume lane {lane} of stream {stream}"));
+    let broken = |error| translate(&error, format!("resume lane {lane} of pipeline {stream}"));
     let row = client.query_opt(&format!("{RECORD}, {HOLD}"), &[&stream, &lane, &epoch]).await.map_err(broken)?;
     let number = row.map(|row| unsigned(get(&row, 0)?)).transpose()?;
     let is_behind = match number {
@@ -94,7 +94,7 @@ pub async fn rejoin(client: &Client, stream: &str, lane: i32, epoch: i64, landed
     };
     if is_behind {
         let what = format!(
-            "cannot write to the destination: it has lost commits of lane {lane} of stream {stream}, as after a \
+            "cannot write to the destination: it has lost commits of lane {lane} of pipeline {stream}, as after a \
              failover to a replica that lagged"
         );
         return Err(Error::new(Fault::StageLost, what));
@@ -104,5 +104,5 @@ pub async fn rejoin(client: &Client, stream: &str, lane: i32, epoch: i64, landed
 
 /// Returns the error for a lane that another process has claimed.
 pub fn fenced(stream: &str, lane: i32) -> Error {
-    Error::fenced(format!("cannot write to lane {lane} of stream {stream}: another process has claimed the lane"))
+    Error::fenced(format!("cannot write to lane {lane} of pipeline {stream}: another process has claimed the lane"))
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::ledger::CommitState;
-use driftless_core::model::{Changes, Claim, Commit, LaneRecord, Layout, PartitionId, StreamMark, WalkId};
+use driftless_core::model::{Changes, CheckpointEntry, Claim, Commit, LaneRecord, Layout, PartitionId, WalkId};
 
 use super::apply::Way;
 use super::arrays::{BufferPool, Parameter};
@@ -25,7 +25,7 @@ use super::{fence, sql, types};
 use crate::conn::translate;
 
 /// Whether a partition of a checkpoint is the mark `Settled`, which means that the copy has become consistent.
-const IS_SETTLED: fn(&PartitionId) -> bool = |p| matches!(StreamMark::of(p), Some(StreamMark::Settled(_)));
+const IS_SETTLED: fn(&PartitionId) -> bool = |p| matches!(CheckpointEntry::of(p), Some(CheckpointEntry::Settled(_)));
 /// Whether a partition of a checkpoint belongs to `clone`, which copies once and follows no changes.
 const IS_CLONE: fn(&PartitionId) -> bool = |p| matches!(WalkId::of(p), Some(WalkId::Clone(_)));
 
@@ -124,7 +124,7 @@ impl Lane {
 
     fn commit_state(&self, number: u64) -> Result<CommitState> {
         let state = CommitState::of(self.number, number, self.highest);
-        let attempt = || format!("apply commit {number} on lane {} of stream {}", self.lane, self.stream);
+        let attempt = || format!("apply commit {number} on lane {} of pipeline {}", self.lane, self.stream);
         state.map_err(|error| error.during(attempt()))
     }
 
@@ -167,7 +167,7 @@ impl Lane {
 
     fn stage_lost(&mut self) -> Error {
         self.staged = Staged::Nothing;
-        let attempt = format!("write to lane {} of stream {}", self.lane, self.stream);
+        let attempt = format!("write to lane {} of pipeline {}", self.lane, self.stream);
         Error::new(Fault::StageLost, "the open transaction was lost with its connection").during(attempt)
     }
 
@@ -455,7 +455,7 @@ impl Lane {
         match self.commit_state(number)? {
             CommitState::Landed => Ok(()),
             CommitState::Next => Err(Error::bug(format!(
-                "cannot apply commit {number} on lane {} of stream {}: the destination refused the number, although \
+                "cannot apply commit {number} on lane {} of pipeline {}: the destination refused the number, although \
                  the lane's record expects it",
                 self.lane, self.stream
             ))),

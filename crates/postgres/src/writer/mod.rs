@@ -38,7 +38,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Changes, Commit};
 use driftless_core::sink::Writer;
 use driftless_core::source::Fut;
-use driftless_core::telemetry::waits::of_stream;
+use driftless_core::telemetry::waits::of_pipeline;
 use lane::Lane;
 use tokio::sync::{mpsc, oneshot};
 
@@ -62,7 +62,7 @@ impl PgWriter {
     pub fn start(lane: Lane) -> Self {
         let (jobs, inbox) = mpsc::unbounded_channel();
         let destination = Arc::clone(&lane.destination);
-        tokio::spawn(of_stream(lane.stream.as_str().into(), flights::work(lane, inbox)));
+        tokio::spawn(of_pipeline(lane.stream.as_str().into(), flights::work(lane, inbox)));
         Self { jobs, destination }
     }
 

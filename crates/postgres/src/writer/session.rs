@@ -195,7 +195,7 @@ pub fn get<'a, T: tokio_postgres::types::FromSql<'a>>(row: &'a tokio_postgres::R
 /// Converts an epoch or a counter of driftless' records from `bigint` to `u64`. Fails if it is negative.
 pub fn unsigned(number: i64) -> Result<u64> {
     u64::try_from(number)
-        .map_err(|_| Error::corrupt(format!("cannot read a stream's records: a number is negative: {number}")))
+        .map_err(|_| Error::corrupt(format!("cannot read a pipeline's records: a number is negative: {number}")))
 }
 
 /// Changes each setting in `PRIVILEGED` that the role may change. Returns whether the server's log still shows

@@ -114,7 +114,7 @@ pub fn accept(destination: &Destination, target: &Target, shape: &Arc<Shape>) ->
     }
     Err(Error::position_lost(format!(
         "cannot write to table {:?} of the destination: column {} was added there outside driftless, so older rows \
-         lack the source's values for that column; driftless resyncs the copy automatically",
+         lack the source's values for that column; driftless resyncs the replica automatically",
         target.name,
         unfilled.join(", ")
     )))

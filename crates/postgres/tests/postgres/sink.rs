@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use driftless_core::error::{Error, Fault};
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Layout, Level, Op, Owner, PartitionId, Position, Scope,
-    Steps, StreamId, Table,
+    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Layout, Level, Op, Owner, PartitionId, PipelineId, Position,
+    Scope, Steps, Table,
 };
 use driftless_core::sink::{Sink, Writer};
 use driftless_core::store::Store;
@@ -39,7 +39,7 @@ fn raw_sink(server: &Pg, database: &str) -> PgSink {
 
 fn claim(lane: u16, lanes: u16, seen_epoch: Option<u64>) -> Claim {
     Claim {
-        stream: StreamId::new(STREAM),
+        stream: PipelineId::new(STREAM),
         lane,
         owner: Owner("owner".into()),
         scope: Scope { layout: "test".into(), extent: "all".into(), lanes },
@@ -193,7 +193,7 @@ async fn inspect_creates_nothing_and_a_claim_writes_readable_records() {
     let server = pg::secondary();
     let database = server.database("sink");
     let sink = raw_sink(server, &database);
-    assert_eq!(sink.inspect(&StreamId::new(STREAM)).await.unwrap(), None);
+    assert_eq!(sink.inspect(&PipelineId::new(STREAM)).await.unwrap(), None);
     assert_eq!(server.psql(&database, "select count(*) from pg_namespace where nspname = 'driftless'"), "0");
 
     let (record, _writer) = claimed(&sink, None).await;
@@ -203,10 +203,10 @@ async fn inspect_creates_nothing_and_a_claim_writes_readable_records() {
     let row = "select stream, lane, epoch, number, open from driftless.lane";
     assert_eq!(server.psql(&database, row), "s|0|1|0|t");
 
-    let known = sink.inspect(&StreamId::new(STREAM)).await.unwrap().unwrap();
+    let known = sink.inspect(&PipelineId::new(STREAM)).await.unwrap().unwrap();
     assert_eq!(known.lanes, [record]);
     assert_eq!(known.owner, Owner("owner".into()));
-    assert_eq!(sink.inspect(&StreamId::new("other")).await.unwrap(), None);
+    assert_eq!(sink.inspect(&PipelineId::new("other")).await.unwrap(), None);
 }
 
 #[tokio::test]
@@ -428,7 +428,7 @@ async fn partitions_are_forgotten_before_positions_are_written() {
     let send = |number, forget, upto| Arc::new(Commit { number, changes: Changes::default(), forget, upto });
     writer.commit(send(1, vec![], to(&[(&a, "1"), (&b, "1")]))).await.unwrap();
     writer.commit(send(2, vec![a.clone(), b.clone()], to(&[(&b, "0"), (&c, "7#%")]))).await.unwrap();
-    let record = sink.inspect(&StreamId::new(STREAM)).await.unwrap().unwrap();
+    let record = sink.inspect(&PipelineId::new(STREAM)).await.unwrap().unwrap();
     assert_eq!(record.lanes[0].checkpoint, to(&[(&b, "0"), (&c, "7#%")]));
 }
 
@@ -496,9 +496,9 @@ async fn a_changed_layout_and_an_unknown_format_are_refused() {
     let error = sink.claim(&other).await.err().unwrap();
     assert_eq!(error.fault(), Fault::Config, "{error}");
     server.psql(&database, "update driftless.stream set format = 0");
-    assert_eq!(sink.inspect(&StreamId::new(STREAM)).await.unwrap_err().fault(), Fault::Config);
+    assert_eq!(sink.inspect(&PipelineId::new(STREAM)).await.unwrap_err().fault(), Fault::Config);
     server.psql(&database, "update driftless.stream set format = 9");
-    let error = sink.inspect(&StreamId::new(STREAM)).await.unwrap_err();
+    let error = sink.inspect(&PipelineId::new(STREAM)).await.unwrap_err();
     assert!(error.fault() == Fault::Config && error.to_string().contains("format 9"), "{error}");
     assert_eq!(sink.claim(&claim(0, 1, Some(1))).await.err().unwrap().fault(), Fault::Config);
 }
@@ -1499,7 +1499,7 @@ async fn all_mismatched_tables_are_named_before_any_is_created() {
 }
 
 async fn heartbeats(sink: &PgSink, epoch: u64) {
-    let stream = StreamId::new(STREAM);
+    let stream = PipelineId::new(STREAM);
     let heartbeat = tokio::time::timeout(PATIENCE, sink.heartbeat(&stream, 0, epoch));
     heartbeat.await.expect("a heartbeat must not wait for a lock").unwrap();
 }
@@ -1526,7 +1526,7 @@ async fn heartbeats_and_claims_do_not_block_each_other() {
     heartbeats(&sink, 2).await;
     holder.batch_execute("commit").await.unwrap();
     heartbeats(&sink, 1).await;
-    let known = sink.inspect(&StreamId::new(STREAM)).await.unwrap().unwrap();
+    let known = sink.inspect(&PipelineId::new(STREAM)).await.unwrap().unwrap();
     assert_eq!((known.lanes[0].epoch, known.lanes[0].heartbeat), (2, 1), "heartbeats of an older owner do not count");
     let (_, _newest) = claimed(&sink, Some(2)).await;
     assert_eq!(
@@ -1543,15 +1543,15 @@ async fn a_dropped_heartbeat_table_is_created_by_the_next_claim() {
     let (_, mut writer) = claimed(&sink, None).await;
     writer.commit(commit(1, vec![put(&table, &[Some("1"), Some("a")])])).await.unwrap();
     server.psql(&database, "drop table driftless.beat");
-    let known = sink.inspect(&StreamId::new(STREAM)).await.unwrap().expect("the stream is known");
+    let known = sink.inspect(&PipelineId::new(STREAM)).await.unwrap().expect("the stream is known");
     assert_eq!((known.lanes[0].epoch, known.lanes[0].number, known.lanes[0].heartbeat), (1, 1, 0));
-    let stream = StreamId::new(STREAM);
+    let stream = PipelineId::new(STREAM);
     assert!(sink.heartbeat(&stream, 0, 1).await.is_err(), "without its table, a heartbeat fails");
     writer.commit(commit(2, vec![put(&table, &[Some("1"), Some("b")])])).await.unwrap();
     let (record, mut writer) = claimed(&sink, Some(1)).await;
     assert_eq!((record.epoch, record.number), (2, 2));
     heartbeats(&sink, 2).await;
-    let known = sink.inspect(&StreamId::new(STREAM)).await.unwrap().unwrap();
+    let known = sink.inspect(&PipelineId::new(STREAM)).await.unwrap().unwrap();
     assert_eq!(known.lanes[0].heartbeat, 1);
     writer.commit(commit(3, vec![put(&table, &[Some("1"), Some("c")])])).await.unwrap();
     assert_eq!(server.psql(&database, "select v from t"), "c");

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use driftless_core::error::Fault;
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, Claim, Commit, Item, Op, Owner, PartitionId, Position, Scope, Steps, StreamId, Table,
+    Batch, Changes, Checkpoint, Claim, Commit, Item, Op, Owner, PartitionId, PipelineId, Position, Scope, Steps, Table,
 };
 use driftless_core::sink::Sink;
 use driftless_core::store::{Range, Store};
@@ -136,7 +136,7 @@ async fn scan_all(store: &dyn Store, ranges: &[Range], fill: usize) -> Vec<(Stri
 
 fn claim_of(stream: &str, lane: u16, lanes: u16, seen_epoch: Option<u64>) -> Claim {
     Claim {
-        stream: StreamId::new(stream),
+        stream: PipelineId::new(stream),
         lane,
         owner: Owner("tester".into()),
         scope: Scope { layout: "sqlite teleport".into(), extent: "all".into(), lanes },
@@ -247,7 +247,7 @@ fn the_sink_creates_exactly_teleports_schema_and_file_modes() {
     let (wanted, ours) = (Lite::teleport("delete"), Lite::missing());
     runtime().block_on(async {
         let sink = ours.sink();
-        assert!(sink.inspect(&StreamId::new("s")).await.unwrap().is_none());
+        assert!(sink.inspect(&PipelineId::new("s")).await.unwrap().is_none());
         assert!(!ours.dir.exists(), "`inspect` must not create the folder");
         let store = SqliteStore::open(&ours.options(), Role::Sink).unwrap();
         assert!(store.tables().await.unwrap().is_empty() && store.ranges(4).await.unwrap().is_empty());
@@ -293,7 +293,7 @@ fn a_commit_is_atomic_and_idempotent_and_its_checkpoint_never_goes_back() {
             assert_eq!(writer.commit(commit(4, &[(PUT, "/a", b"4")], "40")).await.unwrap_err().fault(), Fault::Bug);
             // A position below the recorded one does not replace it.
             writer.commit(commit(3, &[], "15")).await.unwrap();
-            let record = sink.inspect(&StreamId::new("s")).await.unwrap().unwrap();
+            let record = sink.inspect(&PipelineId::new("s")).await.unwrap().unwrap();
             assert_eq!((record.lanes[0].number, record.frontier()), (3, upto("20")));
             assert_eq!((record.owner.0.as_str(), record.scope.lanes, record.foreign), ("tester", 1, false));
             // If the table refuses a row, the whole commit fails.
@@ -308,7 +308,7 @@ fn a_commit_is_atomic_and_idempotent_and_its_checkpoint_never_goes_back() {
                 upto: Checkpoint::default(),
             };
             writer.commit(Arc::new(gone)).await.unwrap();
-            assert!(sink.inspect(&StreamId::new("s")).await.unwrap().unwrap().frontier().is_empty());
+            assert!(sink.inspect(&PipelineId::new("s")).await.unwrap().unwrap().frontier().is_empty());
         });
         assert_eq!(
             backend.sql("select group_concat(type || kv_key || coalesce(kv_value, '-'), ' ') from (select * from events order by id)"),
@@ -388,7 +388,7 @@ fn a_new_lane_count_starts_at_the_frontier() {
         assert_eq!(one.checkpoint, upto("10"));
         assert_eq!(b.commit(commit(2, &[], "40")).await.unwrap_err().fault(), Fault::Fenced);
         writer.commit(commit(one.number + 1, &[], "50")).await.unwrap();
-        let seen = sink.inspect(&StreamId::new("s")).await.unwrap().unwrap();
+        let seen = sink.inspect(&PipelineId::new("s")).await.unwrap().unwrap();
         assert_eq!(seen.lanes.len(), 1);
         for lane in 0..3 {
             let epoch = seen.lanes.get(usize::from(lane)).map(|lane| lane.epoch);
@@ -452,7 +452,7 @@ fn a_half_written_commit_is_rolled_back_only_in_a_destination() {
     assert!(error.to_string().contains("to roll it back, start Teleport"), "{error}");
     assert!(listing(&backend.dir) == before, "a source must stay unchanged");
     let sink = backend.sink();
-    assert_eq!(runtime().block_on(sink.inspect(&StreamId::new("s"))).unwrap(), None);
+    assert_eq!(runtime().block_on(sink.inspect(&PipelineId::new("s"))).unwrap(), None);
     assert_eq!(backend.sql("select group_concat(key) from kv"), "/stays");
 }
 
@@ -638,7 +638,7 @@ fn check_reports_problems_of_sources_and_sinks() {
     assert_eq!(levels(check::sink(&sink.options())), []);
     let (other, sqlite) = (claim_of("t", 0, 1, None), sink.sink());
     let refused = runtime().block_on(sqlite.preflight(&other, &[], true)).unwrap_err();
-    assert!(refused.to_string().contains("belongs to stream s"), "{refused}");
+    assert!(refused.to_string().contains("belongs to pipeline s"), "{refused}");
     let risky = Options { sync: driftless_sqlite::Sync::Off, journal: Some(Journal::Off), ..sink.options() };
     let found = levels(check::sink(&risky));
     assert_eq!(found.iter().map(|(level, _)| *level).collect::<Vec<_>>(), [Level::Warning, Level::Error]);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use driftless_core::model::{
-    Batch, Changes, Claim, Commit, Finding, LaneRecord, Op, Position, StreamId, StreamRecord, Table,
+    Batch, Changes, Claim, Commit, Finding, LaneRecord, Op, PipelineId, PipelineRecord, Position, Table,
 };
 use driftless_core::sink::{Limits, Sink, Writer};
 use driftless_core::source::Fut;
@@ -44,7 +44,7 @@ impl Sink for EventSink {
         self.inner.limits()
     }
 
-    fn inspect<'a>(&'a self, stream: &'a StreamId) -> Fut<'a, Option<StreamRecord>> {
+    fn inspect<'a>(&'a self, stream: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
         self.inner.inspect(stream)
     }
 
@@ -55,7 +55,7 @@ impl Sink for EventSink {
         })
     }
 
-    fn heartbeat<'a>(&'a self, stream: &'a StreamId, lane: u16, epoch: u64) -> Fut<'a, ()> {
+    fn heartbeat<'a>(&'a self, stream: &'a PipelineId, lane: u16, epoch: u64) -> Fut<'a, ()> {
         self.inner.heartbeat(stream, lane, epoch)
     }
 
@@ -75,7 +75,7 @@ impl Sink for EventSink {
         self.inner.settle(self.own(tables))
     }
 
-    fn forget<'a>(&'a self, stream: &'a StreamId, seen: &'a StreamRecord) -> Fut<'a, ()> {
+    fn forget<'a>(&'a self, stream: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
         self.inner.forget(stream, seen)
     }
 }

@@ -164,8 +164,8 @@ fn cleared() -> Error {
 
 fn unknown_row() -> Error {
     Error::rejected(
-        "cannot filter a change: it lacks a part of the row that a rule needs; make the source log whole rows \
-         (`alter table kv replica identity full`), then make the copy again",
+        "cannot filter a change: it lacks a part of the row that a rule needs; make the source log whole rows (`alter \
+         table kv replica identity full`), then make the replica again",
     )
 }
 

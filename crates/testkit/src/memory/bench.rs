@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex};
 
 use driftless_core::error::Error;
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Op, PartitionId, Position, Steps, StreamId, StreamRecord,
-    Table,
+    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Op, PartitionId, PipelineId, PipelineRecord, Position,
+    Steps, Table,
 };
 use driftless_core::pool::Pool;
 use driftless_core::sink::{Limits, Sink, Writer};
@@ -159,7 +159,7 @@ struct SinkState {
     mode: SinkMode,
     limits: Limits,
     taken: AtomicU64,
-    records: Mutex<BTreeMap<StreamId, StreamRecord>>,
+    records: Mutex<BTreeMap<PipelineId, PipelineRecord>>,
 }
 
 impl BenchSink {
@@ -177,7 +177,7 @@ impl BenchSink {
 }
 
 impl Sink for BenchSink {
-    fn forget<'a>(&'a self, _: &'a StreamId, _: &'a StreamRecord) -> Fut<'a, ()> {
+    fn forget<'a>(&'a self, _: &'a PipelineId, _: &'a PipelineRecord) -> Fut<'a, ()> {
         Box::pin(async { Err(driftless_core::error::Error::bug("cannot forget a stream: a benchmark never does")) })
     }
 
@@ -185,7 +185,7 @@ impl Sink for BenchSink {
         self.0.limits
     }
 
-    fn inspect<'a>(&'a self, stream: &'a StreamId) -> Fut<'a, Option<StreamRecord>> {
+    fn inspect<'a>(&'a self, stream: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
         Box::pin(async { Ok(lock(&self.0.records).get(stream).cloned()) })
     }
 
@@ -209,7 +209,7 @@ impl Sink for BenchSink {
 
 struct BenchWriter {
     sink: Arc<SinkState>,
-    stream: StreamId,
+    stream: PipelineId,
     lane: usize,
     rows: HashMap<Vec<u8>, Vec<u8>, foldhash::fast::FixedState>,
 }

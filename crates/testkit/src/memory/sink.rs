@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::ledger::{CommitState, LaneState, admit, refuse_if_claimed};
-use driftless_core::model::{Changes, Checkpoint, Claim, LaneRecord, Op, StreamId, StreamRecord, Table};
+use driftless_core::model::{Changes, Checkpoint, Claim, LaneRecord, Op, PipelineId, PipelineRecord, Table};
 use driftless_core::sink::{Limits, Sink, Writer};
 use driftless_core::source::Fut;
 
@@ -29,7 +29,7 @@ pub type Written = Vec<((String, Vec<u8>), Option<Vec<u8>>)>;
 #[derive(Clone, Debug)]
 pub struct Landed {
     /// The stream of the commit.
-    pub stream: StreamId,
+    pub stream: PipelineId,
     /// The lane of the commit.
     pub lane: u16,
     /// The epoch of the writer that sent the commit.
@@ -50,7 +50,7 @@ pub struct Landed {
 #[derive(Clone, Default)]
 struct Data {
     rows: SinkRows,
-    streams: BTreeMap<StreamId, StreamRecord>,
+    streams: BTreeMap<PipelineId, PipelineRecord>,
     tables: Vec<Arc<Table>>,
 }
 
@@ -185,7 +185,7 @@ impl MemorySink {
     }
 
     /// Returns the record of a stream. Unlike `Sink::inspect`, it does not ask the plan, so it never fails.
-    pub fn record(&self, stream: &StreamId) -> Option<StreamRecord> {
+    pub fn record(&self, stream: &PipelineId) -> Option<PipelineRecord> {
         self.lock().data.streams.get(stream).cloned()
     }
 
@@ -205,7 +205,7 @@ impl State {
     /// Applies a commit if the lane's record allows it. `late` is set for a delayed commit.
     pub(super) fn land(&mut self, sent: &Sent, late: bool) -> Result<()> {
         let commit = &sent.commit;
-        let attempt = || format!("apply commit {} of lane {} of stream {}", commit.number, sent.lane, sent.stream);
+        let attempt = || format!("apply commit {} of lane {} of pipeline {}", commit.number, sent.lane, sent.stream);
         let record = self.data.streams.get(&sent.stream).and_then(|stream| stream.lanes.get(usize::from(sent.lane)));
         let record = record.filter(|lane| lane.epoch == sent.epoch);
         let fenced = || Error::fenced("another process has claimed the lane").during(attempt());
@@ -263,7 +263,7 @@ impl State {
         Ok(lane.clone())
     }
 
-    fn heartbeat(&mut self, stream: &StreamId, lane: u16, epoch: u64) {
+    fn heartbeat(&mut self, stream: &PipelineId, lane: u16, epoch: u64) {
         let record = self.data.streams.get_mut(stream);
         let lane = record.and_then(|record| record.lanes.get_mut(usize::from(lane)));
         if let Some(lane) = lane.filter(|lane| lane.epoch == epoch) {
@@ -273,15 +273,15 @@ impl State {
 }
 
 /// Returns the record of a stream before its first claim.
-pub(super) fn new_record(claim: &Claim) -> StreamRecord {
+pub(super) fn new_record(claim: &Claim) -> PipelineRecord {
     let (owner, scope) = (claim.owner.clone(), claim.scope.clone());
     let lanes = vec![LaneRecord::default(); usize::from(scope.lanes)];
-    StreamRecord { format: StreamRecord::FORMAT, owner, scope, foreign: claim.foreign, lanes }
+    PipelineRecord { format: PipelineRecord::FORMAT, owner, scope, foreign: claim.foreign, lanes }
 }
 
 /// Changes the number of lanes of a stream. Each lane starts at the frontier: the checkpoint that all old lanes have
 /// passed. Its commit numbers start above all old ones, so that the sink refuses old commits that arrive late.
-fn change_lane_count(record: &mut StreamRecord, lanes: u16) {
+fn change_lane_count(record: &mut PipelineRecord, lanes: u16) {
     let checkpoint = record.frontier();
     let number = record.lanes.iter().map(|lane| lane.number).max().unwrap_or(0) + 2;
     record.lanes.resize(usize::from(lanes), LaneRecord::default());
@@ -325,7 +325,7 @@ impl Sink for MemorySink {
         self.lock().limits
     }
 
-    fn inspect<'a>(&'a self, stream: &'a StreamId) -> Fut<'a, Option<StreamRecord>> {
+    fn inspect<'a>(&'a self, stream: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
         Box::pin(async move {
             pass(&self.state, |state| &mut state.faults, Site::Inspect).await?;
             Ok(self.record(stream))
@@ -347,7 +347,7 @@ impl Sink for MemorySink {
         })
     }
 
-    fn heartbeat<'a>(&'a self, stream: &'a StreamId, lane: u16, epoch: u64) -> Fut<'a, ()> {
+    fn heartbeat<'a>(&'a self, stream: &'a PipelineId, lane: u16, epoch: u64) -> Fut<'a, ()> {
         Box::pin(async move {
             let mut call = self.lock().faults.begin(Site::Heartbeat);
             std::future::poll_fn(|cx| call.poll(&mut self.lock().faults, cx)).await;
@@ -358,7 +358,7 @@ impl Sink for MemorySink {
         })
     }
 
-    fn forget<'a>(&'a self, stream: &'a StreamId, seen: &'a StreamRecord) -> Fut<'a, ()> {
+    fn forget<'a>(&'a self, stream: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
         Box::pin(async move {
             let streams = &mut self.lock().data.streams;
             if let Some(known) = streams.get(stream) {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Changes, Claim, Commit, LaneRecord, StreamId};
+use driftless_core::model::{Changes, Claim, Commit, LaneRecord, PipelineId};
 use driftless_core::sink::Writer;
 use driftless_core::source::Fut;
 
@@ -22,7 +22,7 @@ use crate::memory::sink::State;
 /// A commit that was sent, and has no answer yet.
 #[derive(Clone)]
 pub(super) struct Sent {
-    pub(super) stream: StreamId,
+    pub(super) stream: PipelineId,
     pub(super) lane: u16,
     pub(super) epoch: u64,
     pub(super) commit: Arc<Commit>,
@@ -112,7 +112,7 @@ impl State {
 
 pub(super) struct MemoryWriter {
     sink: MemorySink,
-    stream: StreamId,
+    stream: PipelineId,
     lane: u16,
     epoch: u64,
     connection: u64,

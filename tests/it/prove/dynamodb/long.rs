@@ -41,7 +41,7 @@ fn data_prepper_7150_spiceai_10582_a_copy_of_thirty_hours_loses_nothing() {
         site.start("run", &[])
     };
     let running = start(40);
-    site.until("the copy is running", PATIENCE, |status| {
+    site.until("the replica is running", PATIENCE, |status| {
         status["state"] == "snapshot" && status["rows"].as_u64() > Some(0)
     });
     running.kill();
@@ -65,7 +65,7 @@ fn data_prepper_7150_spiceai_10582_a_copy_of_thirty_hours_loses_nothing() {
     assert!(running.stop(PATIENCE).success(), "{}", site.log());
     let running = start(100_000);
     site.until_caught_up(PATIENCE);
-    assert_eq!(site.log().matches("recorded the source's position").count(), 1, "the copy began again");
+    assert_eq!(site.log().matches("recorded the source's position").count(), 1, "the replica began again");
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
     let from: BTreeMap<String, String> = source.items().into_iter().map(|(key, value)| (key, text(value))).collect();
     let all = sink.query("select key || ' ' || cast(value as text) from kv");
@@ -78,7 +78,7 @@ fn data_prepper_7150_spiceai_10582_a_copy_of_thirty_hours_loses_nothing() {
     figure(
         "6.3",
         "dynamodb-long",
-        format!("a copy of {hours} virtual hours, {count} changes meanwhile, {} items", from.len()),
+        format!("a replica of {hours} virtual hours, {count} changes meanwhile, {} items", from.len()),
     );
 }
 

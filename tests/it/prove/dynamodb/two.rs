@@ -69,7 +69,7 @@ fn round(server: &'static Dynamo, source: &Side, moment: Moment, lanes: usize, e
     }
     let owner = first.start("run", &[]);
     if moment == Moment::Copying {
-        first.wait("the copy is blocked", PATIENCE, || way.is_silent());
+        first.wait("the replica is blocked", PATIENCE, || way.is_silent());
         assert_eq!(first.status()["state"], "snapshot", "{}", first.log());
         let copied = server.items(&sink.table).len();
         assert!(copied > 0 && copied < source.dump(now_us()).len(), "{copied} are copied");

@@ -271,7 +271,7 @@ fn happen(ground: &mut Ground, sites: &[Site], programs: Vec<Running>) -> (i128,
 
 fn settle(source: &EtcdDb, sinks: &[Sink]) {
     for sink in sinks {
-        until("the copy equals the source", || are_near(&source.dump(), &sink.lines()));
+        until("the replica equals the source", || are_near(&source.dump(), &sink.lines()));
         assert_near(&source.dump(), &sink.lines(), matches!(sink, Sink::Sqlite(_)));
     }
 }

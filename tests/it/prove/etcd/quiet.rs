@@ -65,7 +65,7 @@ fn quiet(name: &str, release: Release, dst: &str, sink: impl Fn() -> Lines + Syn
             for n in 0..ALIVE {
                 let line = held.get(&hex(alive(n).as_bytes()));
                 let at = line.and_then(|line| line.1);
-                assert!(at.is_some_and(|at| at > now), "the key expired in the copy: {line:?}\n{}", site.log());
+                assert!(at.is_some_and(|at| at > now), "the key expired in the replica: {line:?}\n{}", site.log());
             }
             let status = site.status();
             assert!(status["consistent"] == true && status["gaps"] == 0, "{status}\n{}", site.log());

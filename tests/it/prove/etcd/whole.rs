@@ -84,8 +84,8 @@ fn watched(name: &str, release: Release) {
         "5.4",
         "etcd-whole",
         format!(
-            "into etcd ({name}): {written} transactions of {PUTS}; all {states} states of the copy were states of the \
-             source, none in part; {kills} kills"
+            "into etcd ({name}): {written} transactions of {PUTS}; all {states} states of the replica were states of \
+             the source, none in part; {kills} kills"
         ),
     );
 }
@@ -125,7 +125,7 @@ fn assert_whole(revisions: Vec<Vec<(String, Option<String>)>>, written: u64) -> 
         // The newest transaction may have been a delete.
         let known = (newest..=newest + 1).find(|n| state(*n) == found);
         let known = known.unwrap_or_else(|| panic!("the source never had {found:?}"));
-        assert!(known >= last, "the copy went back from {last} to {known}");
+        assert!(known >= last, "the replica went back from {last} to {known}");
         last = known;
     }
     assert!(count > 1 && state(last) == state(written), "{count} revisions lead to transaction {last} of {written}");

@@ -208,8 +208,9 @@ fn killed_and_frozen_appliers_apply_each_change_once() {
         "10.1",
         "chaos",
         format!(
-            "{kills} kills, {claims} claims, {fenced} fenced owners: both copies equal; {in_table} writes to DynamoDB and \
-             {in_file} to SQLite, each newer than the one before; a dead process is followed after {:.1} s; at most {} MiB",
+            "{kills} kills, {claims} claims, {fenced} fenced owners: both replicas equal; {in_table} writes to \
+             DynamoDB and {in_file} to SQLite, each newer than the one before; a dead process is followed after {:.1} \
+             s; at most {} MiB",
             followed.as_secs_f64(),
             memory.unwrap() >> 20
         ),

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use driftless::config::{self, Config};
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, Claim, Commit, Op, Owner, Position, Scope, StreamId, StreamMark,
+    Batch, Changes, Checkpoint, CheckpointEntry, Claim, Commit, Op, Owner, PipelineId, Position, Scope,
 };
 use driftless_core::pool::Pool;
 use driftless_core::sink::Writer;
@@ -49,11 +49,11 @@ fn configured(src: &str, dst: &str) -> Config {
 async fn claim(topic: &str, format: &str) -> Box<dyn Writer> {
     let capture = configured(UNUSED, &kafka::shared().yaml(topic, &format!(", format: {format}")));
     let (pipeline, owner) = (&capture.pipelines[0], Owner("rates".into()));
-    let (sink, stream) = (capture.open_sink(pipeline).unwrap().sink, StreamId::new(pipeline.name.as_str()));
+    let (sink, stream) = (capture.open_sink(pipeline).unwrap().sink, PipelineId::new(pipeline.name.as_str()));
     let scope = Scope { layout: "teleport sqlite kafka".into(), extent: String::new(), lanes: 1 };
     let claim = Claim { stream, lane: 0, owner, scope, seen_epoch: None, seen_commit: None, foreign: false };
     let (_, mut writer) = sink.claim(&claim).await.unwrap();
-    let upto = [(StreamMark::Settled(1).id(), Position::End)].into_iter().collect();
+    let upto = [(CheckpointEntry::Settled(1).id(), Position::End)].into_iter().collect();
     writer.commit(Arc::new(Commit { number: 1, changes: Changes::default(), forget: Vec::new(), upto })).await.unwrap();
     writer
 }
