@@ -184,7 +184,7 @@ replaces or removes items there, it saves them in `replaced.jsonl`, without cred
     #[command(after_help = "\
 Drops the replication slot at a PostgreSQL source. Removes the journal, so you can no longer restore a past state from \
 it. Keeps `replaced.jsonl` in `state_dir`, which may be the only copy of items that driftless has replaced.\n\n\
-Stop the pipeline first. If several pipelines share a journal, name each of them with -p.")]
+Stop the pipeline first. A shared slot and journal are removed with their last pipeline.")]
     Forget(Target),
     /// Check the configuration and both sides, and print how to fix each problem
     #[command(after_help = "Changes nothing anywhere. Exit code 1 if it finds an error, 0 otherwise.")]

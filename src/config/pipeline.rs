@@ -273,7 +273,9 @@ impl Pipeline {
                 // After a crash, each lane continues from its own position. Only a journal repeats changes with the
                 // positions that they had before.
                 let lanes = matches!(self.lanes, Lanes::Fixed(2..));
-                self.src.traits().forgets || lanes || self.shares.len() > 1
+                // A reader keeps its journal when the pipeline that it was named after is removed.
+                let is_shared = self.shares.len() > 1 || (self.reader != self.name && !self.src.is_topic());
+                self.src.traits().forgets || lanes || is_shared
             }
         }
     }

@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn only_one_copy_of_a_source_goes_back() {
-        let there = format!("pipelines:\n{}{}", files("a", "c", "d"), files("b", "c", "e"));
+        let there = format!("reader: a\npipelines:\n{}{}", files("a", "c", "d"), files("b", "c", "e"));
         assert!(refused(&there, &[]).starts_with("cannot reverse a: b has the same source"));
         assert!(back(&there, &["b"]).unwrap().contains("src: { type: \"sqlite\", path: \"/e\" }"));
         assert!(refused(&there, &["c"]).contains("no such pipeline"));

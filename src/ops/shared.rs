@@ -20,10 +20,10 @@ use crate::ops::route::Followed;
 use crate::ops::wall_clock;
 
 /// The name of the journal's folder, within the local state of a pipeline.
-const FOLDER: &str = "journal";
+pub const FOLDER: &str = "journal";
 
 /// Returns the folder of a pipeline's journal.
-fn folder(config: &Config, pipeline: &Pipeline) -> PathBuf {
+pub fn folder(config: &Config, pipeline: &Pipeline) -> PathBuf {
     config.state_dir.join(&pipeline.reader).join(FOLDER)
 }
 

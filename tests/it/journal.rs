@@ -280,7 +280,7 @@ fn the_journal_of_a_renamed_pipeline_is_listed_until_deleted() {
     // `Site::configure` adds these lines itself.
     let lines_of_ours = text.lines().filter(|line| !line.starts_with("state_dir:") && !line.starts_with("listen:"));
     let text = lines_of_ours.collect::<Vec<_>>().join("\n");
-    captured.site.configure(&text.replace("name: before", "name: after").replace("/before", "/after"));
+    captured.site.configure(&text.replace(": before", ": after").replace("/before", "/after"));
     let delete = format!("rm -r '{}'", captured.folder.display());
     let listed = captured.site.run("journal ls", &[]);
     assert!(listed.code == Some(0) && listed.stdout.contains(&delete), "{}{}", listed.stdout, listed.stderr);

@@ -360,11 +360,10 @@ fn a_journal_stays_while_another_pipeline_uses_it() {
         site.done("status", &["-p", "two"])["pipelines"][0]["consistent"] == true
     });
     let (one, two) = (site.folder().join("state/one"), site.folder().join("state/two"));
-    for (why, chosen) in [("stop it first", &[][..]), ("its journal also belongs to two;", &["-p", "one"])] {
-        let refused = site.run("forget", chosen);
-        assert!(refused.code == Some(2) && refused.stderr.contains(why), "{}", refused.stderr);
-        assert!(one.join("journal").is_dir() && two.is_dir());
-    }
+    let refused = site.run("forget", &[]);
+    assert!(refused.code == Some(2) && refused.stderr.contains("stop it first"), "{}", refused.stderr);
+    site.done("forget", &["-p", "one"]);
+    assert!(one.join("journal").is_dir() && two.is_dir());
     assert!(running.stop(PATIENCE).success(), "{}", site.log());
     site.done("forget", &[]);
     assert!(!one.exists() && !two.exists());

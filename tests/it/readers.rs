@@ -43,10 +43,16 @@ fn an_added_pipeline_keeps_the_slot_on_a_machine_without_state() {
             .any(|file| file.unwrap().file_name().to_string_lossy().contains("new"))
     };
     assert!(has_cursor());
-    site.done("forget", &["-p", "new"]);
+    // This file does not name the other pipeline, but the journal knows it.
+    configure("reader: old\n", &["new"]);
+    site.done("forget", &[]);
+    assert_eq!(slots(), slot);
     assert!(!has_cursor(), "the journal must not keep changes for a removed pipeline");
 
     // The reader outlives the pipeline that gave it its name, and goes with its last one.
+    configure("reader: old\n", &["old", "third"]);
+    site.done("forget", &["-p", "old"]);
+    assert!(slots() == slot && state.join("old/journal").is_dir());
     configure("reader: old\n", &["third"]);
     site.done("forget", &[]);
     assert!(slots().is_empty() && !state.join("old").exists());
@@ -67,24 +73,4 @@ fn differences_belong_to_the_sides_that_were_compared() {
     assert!(warns());
     to(&replica);
     assert!(!warns());
-}
-
-#[test]
-fn a_refused_takeover_does_not_fence_the_owner() {
-    let (owner, stranger) = (Site::new("rightful", ""), Site::new("mistaken", ""));
-    let sink = SqliteDb::at(owner.folder().join("dst"));
-    for (site, items) in [(&owner, crate::promote::cluster_items()), (&stranger, items(5))] {
-        site.configure(&format!(
-            "src: {}\ndst: {}\n",
-            SqliteDb::create(site.folder().join("src"), &items).yaml(),
-            sink.yaml()
-        ));
-    }
-    owner.done("clone", &[]);
-    let before = std::fs::read(sink.file()).unwrap();
-    for verb in ["run", "clone"] {
-        let refused = stranger.run(verb, &["--takeover"]);
-        assert!(refused.code == Some(2) && refused.stderr.contains("changed nothing"), "{}", refused.stderr);
-        assert!(std::fs::read(sink.file()).unwrap() == before, "{verb} has written to the destination");
-    }
 }

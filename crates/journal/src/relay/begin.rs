@@ -74,8 +74,11 @@ impl Relay {
         // journal.
         let (from, tail) = match requester {
             Requester::Follower(_, from) | Requester::Absent(_, from) => (from.clone(), self.follow(from).await?),
-            Requester::Pin { again } => self.follow_pin(again || gap.is_some()).await?,
-            Requester::Journal => match self.follow_kept().await? {
+            Requester::Pin { again } if again || gap.is_some() || self.settings.names.len() < 2 => {
+                self.follow_pin(again || gap.is_some()).await?
+            }
+            // A new destination may ask before an old one, which still needs what the source has kept.
+            Requester::Pin { .. } | Requester::Journal => match self.follow_kept().await? {
                 Some(kept) => kept,
                 None => self.follow_pin(gap.is_some()).await?,
             },
