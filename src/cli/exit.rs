@@ -44,6 +44,7 @@ impl From<&Error> for Exit {
             | Fault::PositionLost
             | Fault::Rejected
             | Fault::Corrupt
+            | Fault::NeedsRestart
             | Fault::Bug => Self::Failed,
         }
     }

@@ -31,15 +31,15 @@ fn too_many_open_files_are_not_a_mistake_of_the_operator() {
 }
 
 #[test]
-fn a_removed_journal_is_started_again() {
+fn a_removed_journal_is_created_by_the_next_start() {
     let (site, source, sink) = site("removed-journal");
-    let mut running = site.start("run", &[]);
+    let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let journal = site.folder().join("state/a/journal");
     std::fs::rename(&journal, site.folder().join("removed")).unwrap();
     source.delete("/apps/foo");
-    site.wait("the program notices", PATIENCE, || journal.exists() || !running.is_running());
-    assert!(running.is_running(), "{}", site.log());
+    assert_eq!(running.ended(PATIENCE).code(), Some(1), "{}", site.log());
+    let _restarted = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
 }

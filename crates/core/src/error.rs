@@ -28,13 +28,12 @@ pub fn is_full(kind: std::io::ErrorKind) -> bool {
     matches!(kind, std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
 }
 
-/// Returns whether an I/O error means that the machine is short of disk space, memory or open files, or that a device
-/// has failed. No change of the configuration helps then, and a restart may.
-fn is_passing(error: &std::io::Error) -> bool {
+/// Returns whether an I/O error means that the machine is short of disk space, memory or open files.
+/// No change of the configuration helps then, and a restart may.
+pub fn is_shortage(error: &std::io::Error) -> bool {
     use rustix::io::Errno;
-    const PASSING: [Errno; 7] =
-        [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS, Errno::NOLCK, Errno::IO, Errno::STALE];
-    is_full(error.kind()) || Errno::from_io_error(error).is_some_and(|errno| PASSING.contains(&errno))
+    const SHORTAGES: [Errno; 5] = [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS, Errno::NOLCK];
+    is_full(error.kind()) || Errno::from_io_error(error).is_some_and(|errno| SHORTAGES.contains(&errno))
 }
 
 /// How to react to an error. The comment of each value says what happened, and usually how to react.
@@ -65,6 +64,8 @@ pub enum Fault {
     /// because the cause may be a failover, a password rotation or a rename. Any other stream stops, as for
     /// [`Fault::Config`].
     Refused,
+    /// This process cannot go on, but a new one may, as when its journal was removed: stop, exit code 1.
+    NeedsRestart,
     /// The pipeline was asked to stop. This is not a failure.
     Stopped,
     /// An invariant of driftless is broken: stop rather than write wrong data.
@@ -154,7 +155,7 @@ impl Error {
         let cause = cause.into();
         let mut chain = std::iter::successors(Some(&*cause as &dyn std::error::Error), |error| error.source());
         if matches!(self.0.fault, Fault::Config | Fault::Refused)
-            && chain.any(|error| error.downcast_ref().is_some_and(is_passing))
+            && chain.any(|error| error.downcast_ref().is_some_and(is_shortage))
         {
             self.0.fault = Fault::Transient;
         }

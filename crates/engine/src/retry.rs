@@ -51,6 +51,7 @@ pub fn of_attempt(fault: Fault, attempt: u32, has_worked: bool, longest: Duratio
         | Fault::Corrupt
         | Fault::Config
         | Fault::Live
+        | Fault::NeedsRestart
         | Fault::Stopped
         | Fault::Bug => Reaction::Stop,
     }

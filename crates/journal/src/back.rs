@@ -8,7 +8,7 @@
 use std::io;
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Result, is_full};
+use driftless_core::error::{Error, Fault, Result, is_full, is_shortage};
 
 use crate::files::{Disk, DiskFile};
 use crate::format::segment_name;
@@ -52,15 +52,15 @@ pub(crate) struct Back {
     /// LIMIT: the size of the write buffer, in bytes. After a write, the group keeps at most twice this much memory.
     keep: usize,
     mark: MarkFile,
-    /// Whether the disk has failed, so that this writer can write nothing more.
-    pub(crate) dead: bool,
+    /// Set if a write has failed, so that this writer can write nothing more.
+    pub(crate) dead: Option<Fault>,
 }
 
 impl Back {
     /// Creates the disk side of a writer. `keep` is the size of the write buffer in bytes.
     pub(crate) fn new(disk: Arc<dyn Disk>, keep: usize) -> Self {
         let (spare, mark) = (Group::default(), MarkFile::default());
-        Self { disk, active: None, group: None, done: 0, begun: 0, spare, keep, mark, dead: false }
+        Self { disk, active: None, group: None, done: 0, begun: 0, spare, keep, mark, dead: None }
     }
 
     /// Makes the current group durable. Returns the sequence of its last frame, or `None` if there is no group.
@@ -69,8 +69,9 @@ impl Back {
     /// Transient, when the disk is full: nothing is lost, call again. Config, when the disk failed: this writer can
     /// write nothing more.
     pub(crate) fn write(&mut self) -> Result<Option<u64>> {
-        if self.dead {
-            return Err(Error::config(
+        if let Some(fault) = self.dead {
+            return Err(Error::new(
+                fault,
                 "cannot write to the journal: its disk failed earlier; check the disk, then restart driftless",
             ));
         }
@@ -84,11 +85,11 @@ impl Back {
                         .because(error)
                 }
                 WriteFailure::Broken(error) => {
-                    self.dead = true;
-                    Error::config(
-                        "cannot write to the journal: its disk failed; check the disk, then restart driftless",
-                    )
-                    .because(error)
+                    let may_pass = is_shortage(&error) || error.kind() == io::ErrorKind::NotFound;
+                    let fault = *self.dead.insert(if may_pass { Fault::NeedsRestart } else { Fault::Config });
+                    let advice =
+                        if may_pass { "" } else { ": its disk failed; check the disk, then restart driftless" };
+                    Error::new(fault, format!("cannot write to the journal{advice}")).because(error)
                 }
             });
         }

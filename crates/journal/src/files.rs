@@ -131,9 +131,9 @@ pub(crate) fn free(path: &Path) -> Option<u64> {
     Some(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-/// Converts the I/O error of `attempt`. A removed file or folder is transient: the next start creates it again.
+/// Converts the I/O error of `attempt`. If the folder was removed, the next process creates it again.
 pub(crate) fn failed(attempt: impl std::fmt::Display, error: io::Error) -> Error {
-    let fault = if error.kind() == io::ErrorKind::NotFound { Fault::Transient } else { Fault::Config };
+    let fault = if error.kind() == io::ErrorKind::NotFound { Fault::NeedsRestart } else { Fault::Config };
     Error::new(fault, format!("cannot {attempt}")).because(error)
 }
 

@@ -3,7 +3,7 @@
 //! Invariant: frames wait in the order of their sequences, each in its segment. The waiting bytes are bounded: at the
 //! limit, a caller gets an error before any of its data is taken. Does no I/O.
 
-use driftless_core::error::{Error, Result};
+use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Batch, Micros, Position};
 
 use crate::format::{FrameHead, RECORDS_MAX, Salt, SegmentHead};
@@ -60,7 +60,7 @@ pub(crate) struct Front {
     next: u64,
     durable: u64,
     pub(crate) state: JournalState,
-    dead: Option<&'static str>,
+    dead: Option<(Fault, &'static str)>,
 }
 
 impl Front {
@@ -97,13 +97,13 @@ impl Front {
     }
 
     /// Makes every later call that would write fail, with the reason `why`.
-    pub(crate) fn die(&mut self, why: &'static str) {
-        self.dead = Some(why);
+    pub(crate) fn die(&mut self, fault: Fault, why: &'static str) {
+        self.dead = Some((fault, why));
     }
 
     /// Fails if an earlier error has stopped this writer: see [`Front::die`].
     pub(crate) fn require_alive(&self) -> Result<()> {
-        self.dead.map_or(Ok(()), |why| Err(Error::config(format!("cannot write to the journal: {why}"))))
+        self.dead.map_or(Ok(()), |(fault, why)| Err(Error::new(fault, format!("cannot write to the journal: {why}"))))
     }
 
     /// Turns the changes of a tail's `batch` into records. Skips changes that the journal already has. Returns the
@@ -198,7 +198,9 @@ impl Front {
         self.roll_if_due(batch.tables().len(), now)?;
         let taken = self.take_pieces(batch, &mut piece, snapshot, now);
         // If only a part of a batch was written, changes are missing after it. So this writer must write nothing more.
-        taken.inspect_err(|_| self.die("an internal error left the last batch incomplete; restart driftless"))
+        taken.inspect_err(|_| {
+            self.die(Fault::Config, "an internal error left the last batch incomplete; restart driftless")
+        })
     }
 
     fn take_pieces(&mut self, batch: &Batch, rest: &mut Piece, snapshot: Option<u64>, now: Micros) -> Result<u64> {

@@ -1,5 +1,5 @@
-//! Tests journals that were written once and kept. A change that breaks these tests breaks every existing journal: raise
-//! the version in `format`, and keep reading this version.
+//! Tests journals that were written once and kept. A change that breaks these tests breaks every existing journal:
+//! raise the version in `format`, and keep reading this version.
 
 use driftless_core::model::Checkpoint;
 

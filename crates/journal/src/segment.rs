@@ -297,5 +297,5 @@ pub(crate) fn damaged(name: &str, at: u64, what: &str) -> Error {
 
 /// Returns the error for the file `name`, which the disk cannot read, cut or remove.
 pub(crate) fn unreadable(name: &str, error: std::io::Error) -> Error {
-    Error::config(format!("cannot access journal {name}")).because(error)
+    crate::files::failed(format!("access journal {name}"), error)
 }

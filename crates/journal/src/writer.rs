@@ -232,8 +232,8 @@ impl Writer {
 
     fn write(&self, back: &mut Back) -> Result<()> {
         let written = back.write();
-        if back.dead {
-            self.front().die("its disk failed earlier; check the disk, then restart driftless");
+        if let Some(fault) = back.dead {
+            self.front().die(fault, "its disk failed earlier; check the disk, then restart driftless");
         }
         if let Some(last) = written? {
             self.front().done(last);

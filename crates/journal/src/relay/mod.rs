@@ -108,8 +108,8 @@ pub struct Relay {
     /// temporary file.
     cursor_lock: Arc<parking_lot::Mutex<()>>,
     valid_starts: ValidStarts,
-    /// The error message, if the journal's disk has failed. Then no capture starts any more.
-    broken: OnceLock<String>,
+    /// The error, if the journal's disk has failed. Then no capture starts any more.
+    broken: OnceLock<(Fault, String)>,
 }
 
 struct Running {
@@ -215,8 +215,8 @@ impl Relay {
 
     /// Opens the journal for writing. Also returns the newest snapshot in it with no gap after it.
     async fn open(&self) -> Result<(Writer, Option<Snapshot>)> {
-        if let Some(why) = self.broken.get() {
-            return Err(Error::config(why.clone()));
+        if let Some((fault, why)) = self.broken.get() {
+            return Err(Error::new(*fault, why.clone()));
         }
         let (disk, options, keys) = (self.disk()?, (self.settings.options)(), self.settings.keys.clone());
         let (writer, found, snapshot) = blocking("open the journal", move || {
@@ -365,9 +365,9 @@ impl Relay {
         let waited = tokio::task::spawn_blocking(move || written.recv()).await;
         let Ok(Ok(ended)) = waited else { return Err(Error::bug("cannot close the journal: its thread panicked")) };
         if let Err(error) = &ended
-            && error.fault() == Fault::Config
+            && matches!(error.fault(), Fault::Config | Fault::NeedsRestart)
         {
-            self.broken.get_or_init(|| error.to_string());
+            self.broken.get_or_init(|| (error.fault(), error.to_string()));
         }
         ended.map(drop)
     }
