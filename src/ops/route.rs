@@ -14,7 +14,7 @@ use driftless_core::source::Source;
 use driftless_core::store::Store;
 use driftless_core::timing::Timing;
 use driftless_core::transform::Transform;
-use driftless_engine::pipeline::Mode;
+use driftless_engine::mode::Mode;
 use driftless_teleport::audit::conversion::Conversion;
 use driftless_teleport::filter::rules::Profile;
 use driftless_teleport::guard::{ClusterGuard, ClusterStore, Watched};
@@ -263,7 +263,12 @@ impl Route {
     /// Config, if both sides are the same database, or replicas of one global table. Otherwise the error of the side
     /// that did not answer.
     pub async fn connect(&mut self) -> Result<()> {
-        if let Some(database) = &self.sink.database {
+        if let Some(database) = &self.sink.database
+            && !database.exists().await?
+        {
+            // A mistake in `src` must leave nothing behind.
+            self.source.inspector.identity().await?;
+            self.source.store.begin().await?;
             database.create().await?;
         }
         let sink = self.sink.inspector.identity().await?;
@@ -369,7 +374,7 @@ fn pipeline_options<'a>(config: &Config, pipeline: &'a Pipeline, name: &'a str) 
         name,
         source: &*pipeline.src,
         sink: &*pipeline.dst,
-        state_dir: config.state_dir.join(name),
+        state_dir: config.state_dir.join(&pipeline.name),
         memory: config.memory_of_one(),
         parallel: pipeline.parallel,
         max_retained: pipeline.max_retained,

@@ -35,7 +35,12 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
         Process::Absent => (State::Stopped, Vec::new()),
     };
     let (seen, head, mark) = tokio::join!(Seen::read(&route), head(&route), promote::mark::read(&route));
-    let seen = seen?;
+    let seen = match seen {
+        Err(error) if state == State::Starting => {
+            return Ok(View::new(&pipeline.name, state, [Reason::Failed(error.to_string())]));
+        }
+        seen => seen?,
+    };
     if let Ok(Some(mark)) = mark {
         let at = jiff::Timestamp::from_microsecond(mark.at).map(|at| at.to_string()).unwrap_or_default();
         return Ok(View::new(&pipeline.name, State::Promoted, [Reason::Promoted(at)]));

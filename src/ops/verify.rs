@@ -120,9 +120,10 @@ async fn repair_copy(config: &Config, pipeline: &Pipeline) -> Result<u64> {
     let mut running = std::pin::pin!(work.run(&mut repairs));
     let gone = || Error::transient(REPAIR_STOPPED);
     let tally = tokio::select! {
-        result = &mut running => return Err(result.err().unwrap_or_else(gone)),
-        answer = answer => answer.map_err(|_| gone())?,
-    };
+            result = &mut running => return Err(result.err().unwrap_or_else(gone)),
+            // If the pipeline drops the request, it is about to end with the reason.
+    answer = answer => match answer { Ok(tally) => tally, Err(_) => { stop.cancel(); return Err(running.await.err().unwrap_or_else(gone)); } },
+        };
     if tally.is_ok() {
         // Wait until the destination has recorded that the copy is complete. If the source is lost, `promote` needs
         // that record.

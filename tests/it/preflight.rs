@@ -160,7 +160,7 @@ fn check_names_what_each_backend_refuses() {
     strange.run("create table kv (key bytea primary key)");
     let etcd = EtcdDb::empty(etcd::sink(), "refused");
     let within = EtcdDb { server: etcd.server, prefix: format!("{}/empty/", etcd.prefix) };
-    let from = |dst: String| format!("src: {}, dst: {dst}", sqlite.yaml());
+    let from = |dst: String| format!("reader: shared, src: {}, dst: {dst}", sqlite.yaml());
     let postgresql = |db: &PgDb| from(format!("{{ type: postgresql, conn_string: {:?} }}", db.url()));
     Site::new("refused-first", &format!("name: holder\nsrc: {}\ndst: {}\n", sqlite.yaml(), etcd.yaml()))
         .done("clone", &[]);
@@ -370,5 +370,34 @@ fn check_reports_a_state_dir_that_cannot_be_created() {
     for (verb, code) in [("check", 1), ("clone", 2)] {
         let found = site.run(verb, &[]);
         assert!(found.code == Some(code) && said(&found).contains("choose another `state_dir`"), "{}", said(&found));
+    }
+}
+
+#[test]
+fn a_wrong_source_creates_no_database() {
+    let (there, site) = (PgDb::empty(pg::primary(), "uncreated"), Site::new("uncreated", ""));
+    let dst = there.yaml_by(there.server.port).replace(&there.name, "never_created");
+    site.configure(&format!("src: {}\ndst: {dst}\n", SqliteDb::at(site.folder().join("typo")).yaml()));
+    assert_eq!(site.run("clone", &[]).code, Some(2), "{}", site.log());
+    assert_eq!(there.run("select count(*) from pg_database where datname = 'never_created'"), "0");
+}
+
+#[test]
+fn a_refused_takeover_does_not_fence_the_owner() {
+    let (owner, stranger) = (Site::new("rightful", ""), Site::new("mistaken", ""));
+    let sink = SqliteDb::at(owner.folder().join("dst"));
+    for (site, items) in [(&owner, crate::promote::cluster_items()), (&stranger, items(5))] {
+        site.configure(&format!(
+            "src: {}\ndst: {}\n",
+            SqliteDb::create(site.folder().join("src"), &items).yaml(),
+            sink.yaml()
+        ));
+    }
+    owner.done("clone", &[]);
+    let before = std::fs::read(sink.file()).unwrap();
+    for verb in ["run", "clone"] {
+        let refused = stranger.run(verb, &["--takeover"]);
+        assert!(refused.code == Some(2) && refused.stderr.contains("changed nothing"), "{}", refused.stderr);
+        assert!(std::fs::read(sink.file()).unwrap() == before, "{verb} has written to the destination");
     }
 }

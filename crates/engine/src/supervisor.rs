@@ -162,8 +162,9 @@ impl Pipeline {
             let settings = &self.settings;
             self.refuse_if_superseded(record.as_ref())?;
             if standby.may_claim(record.as_ref(), &settings.owner, settings.permissions.takeover, self.clock.now()) {
-                if settings.permissions.takeover && record.as_ref().is_some_and(|record| record.owner != settings.owner)
-                {
+                // A forced copy may still hold the identity of the data that it replaces.
+                let is_taken = |record: &PipelineRecord| record.owner != settings.owner && !record.foreign;
+                if settings.permissions.takeover && record.as_ref().is_some_and(is_taken) {
                     self.refuse_name_clash(record.as_ref()).await?;
                 }
                 if let Some(guard) = &self.guard {
@@ -188,8 +189,8 @@ impl Pipeline {
     }
 
     /// Fails if the destination already has a stream of this name from another source. Call it before this process
-    /// becomes a standby, or takes over. Otherwise two pipelines with the same name would keep taking the stream from each
-    /// other. If the source does not answer, the check passes.
+    /// becomes a standby, or takes over. Otherwise two pipelines with the same name would keep taking the stream from
+    /// each other. If the source does not answer, the check passes.
     async fn refuse_name_clash(&self, record: Option<&PipelineRecord>) -> Result<()> {
         let refused = tokio::select! {
             biased;

@@ -31,7 +31,7 @@ use crate::ops::promote::seal::{drop_slot, release, seal};
 use crate::ops::reasons::Reasons;
 use crate::ops::route::Route;
 use crate::ops::status::Seen;
-use crate::ops::view::was_consistent;
+use crate::ops::view::{State, was_consistent};
 use crate::ops::{owner, shared, status, wall_clock};
 
 mod catch_up;
@@ -132,6 +132,13 @@ pub async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
     let (view, contents, seen, record) = (view?, contents?, seen?, status::inspect(&route).await?);
     if let Err(error) = head {
         (receipt.source, receipt.source_error) = (Source::Lost, Some(error.to_string()));
+    }
+    if view.state == State::Unresponsive {
+        let lock = route.local.file("owner");
+        receipt.warnings.push(format!(
+            "the process that runs the pipeline does not answer; if it is frozen, end it first: `fuser -k {}`",
+            lock.display()
+        ));
     }
     let is_lost = receipt.source == Source::Lost;
     let is_cluster = route.is_cluster();
