@@ -1,7 +1,7 @@
 //! The command-line program around the library: arguments, output and exit code.
 //!
-//! The library returns values and prints nothing. This module prints the values. Only `print.rs` writes to stdout; logs,
-//! progress and errors go to stderr.
+//! The library returns values and prints nothing. This module prints the values. Only `print.rs` writes to stdout;
+//! logs, progress and errors go to stderr.
 
 mod args;
 #[cfg(feature = "sqlite")]

@@ -1,5 +1,5 @@
-//! The [`Config`]: plain values, which a program builds or a YAML file describes. Every check that needs no connection is
-//! made here.
+//! The [`Config`]: plain values, which a program builds or a YAML file describes. Every check that needs no connection
+//! is made here.
 //!
 //! Teleport's `clone.yaml` is a valid configuration, unchanged. Every error is one sentence that names the file, the
 //! line and the key. It never shows a value, because connection strings contain passwords. `docs/configuration.md`

@@ -57,8 +57,8 @@ fn unchosen_readers<'p>(config: &Config, pipeline: &'p Pipeline) -> Vec<&'p str>
     readers.iter().map(String::as_str).filter(is_unchosen).collect()
 }
 
-/// Runs `work`, which ends soon after `halt` is cancelled. Cancels `halt` if `event` happens first, and returns its value
-/// too.
+/// Runs `work`, which ends soon after `halt` is cancelled. Cancels `halt` if `event` happens first, and returns its
+/// value too.
 async fn halt_on<T, E>(
     event: impl Future<Output = E>,
     halt: &CancellationToken,

@@ -6,8 +6,8 @@ use driftless_engine::reason::Reason;
 use serde::ser::SerializeStruct as _;
 use serde::{Deserialize, Serialize, Serializer};
 
-/// Why a pipeline is in its state, the most important reason first. In JSON, `reasons` has the values, and `reason` their
-/// sentences.
+/// Why a pipeline is in its state, the most important reason first. In JSON, `reasons` has the values, and `reason`
+/// their sentences.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub struct Reasons {
     reasons: Vec<Reason>,

@@ -34,9 +34,9 @@ async fn ask(local: &Local) -> Result<Option<Value>> {
     }
 }
 
-/// Returns the head of `source`, which the process in `local` follows. Asks that process if the source does not know its
-/// head, or names partitions that the copy's `frontier` lacks, as after a gap. Returns an empty checkpoint if neither
-/// knows the head.
+/// Returns the head of `source`, which the process in `local` follows. Asks that process if the source does not know
+/// its head, or names partitions that the copy's `frontier` lacks, as after a gap. Returns an empty checkpoint if
+/// neither knows the head.
 pub(super) async fn head(source: Arc<dyn Source>, local: Local, frontier: Checkpoint) -> Result<Checkpoint> {
     let head = source.head().await?;
     let is_known = head.iter().all(|(partition, _)| frontier.names(partition));

@@ -1,7 +1,8 @@
 //! Serves HTTP on a TCP port or a Unix socket, so that no client can lock out another.
 //!
-//! `axum::serve` has no limit on connections and no timeout. Here a connection serves one request. If too many are open,
-//! the oldest is closed: a probe needs its connection for a millisecond, so it never waits behind clients that hang.
+//! `axum::serve` has no limit on connections and no timeout. Here a connection serves one request. If too many are
+//! open, the oldest is closed: a probe needs its connection for a millisecond, so it never waits behind clients that
+//! hang.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -243,5 +243,5 @@ fn clone_stops_while_it_connects_to_a_silent_source() {
     let running = site.start("clone", &[]);
     site.wait("the process waits for the source", PATIENCE, || region.way.has_client());
     assert_eq!(running.stop(PATIENCE).code(), Some(1), "{}", site.log());
-    assert!(site.log().contains("stopped before the replica was complete"), "{}", site.log());
+    assert!(site.log().contains("stopped before the copy was complete"), "{}", site.log());
 }

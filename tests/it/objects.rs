@@ -108,7 +108,7 @@ fn existing_object_is_never_replaced() {
     for destination in [s3.uri("copy"), uri(dir.path())] {
         let site = site("kept", &pipeline("recordings", &s3.uri("source"), &destination), &[]);
         let cloned = site.run("clone", &[]);
-        assert!(cloned.code == Some(1) && cloned.stderr.contains("a replica: longer.tar"), "{}", cloned.stderr);
+        assert!(cloned.code == Some(1) && cloned.stderr.contains("a copy: longer.tar"), "{}", cloned.stderr);
         let verified = site.run("verify", &["--repair", "--contents", "--json"]);
         assert_eq!(
             (verified.code, &verified.json()["different"], &verified.json()["missing"]),

@@ -69,7 +69,7 @@ pub fn rust(places: &[&str]) -> Vec<&'static (String, Source)> {
             }
             (file.path, source)
         };
-        files(&["src", "crates", "tests", "benches"], ".rs").into_iter().map(parse).collect()
+        files(&["src", "crates", "tests", "benches", "examples"], ".rs").into_iter().map(parse).collect()
     });
     PARSED.iter().filter(|(path, _)| places.iter().any(|place| Path::new(path).starts_with(place))).collect()
 }

@@ -51,7 +51,7 @@ fn files_stay_below_the_length_limit() {
 #[test]
 fn each_file_says_what_it_is() {
     let says = |source: &Source| source.lines.first().is_some_and(|line| line.comment.starts_with("//! "));
-    let all = rust(&["src", "crates", "tests", "benches"]);
+    let all = rust(&["src", "crates", "tests", "benches", "examples"]);
     report(all.iter().filter(|(_, s)| !says(s)).map(|(path, _)| format!("{path}:1: begins without `//!`")).collect());
 }
 
@@ -72,7 +72,7 @@ fn is_dead_code(comment: &str) -> bool {
 #[test]
 fn comments_contain_no_dead_code() {
     let mut findings = Vec::new();
-    for (path, source) in rust(&["src", "crates", "tests", "benches"]) {
+    for (path, source) in rust(&["src", "crates", "tests", "benches", "examples"]) {
         for (number, line) in source.lines.iter().enumerate() {
             if is_dead_code(&line.comment) {
                 findings.push(format!("{path}:{}: looks like code in a comment: {}", number + 1, line.comment));

@@ -37,7 +37,7 @@ fn has_word(text: &str, word: &str) -> bool {
 
 /// All files that a reader of the repository sees, except this one.
 fn everything() -> Vec<File> {
-    let mut all = files(&["src", "tests", "benches"], ".rs");
+    let mut all = files(&["src", "tests", "benches", "examples"], ".rs");
     for (place, ending) in [
         ("README.md", ""),
         ("ARCHITECTURE.md", ""),
@@ -105,7 +105,7 @@ fn modules_are_named_for_what_they_hold() {
 fn no_unfinished_code_or_disabled_tests() {
     const MACROS: &[&str] = &["dbg!", "todo!", "unimplemented!"];
     let mut findings = Vec::new();
-    for (path, source) in rust(&["src", "crates", "tests", "benches"]) {
+    for (path, source) in rust(&["src", "crates", "tests", "benches", "examples"]) {
         let file = std::fs::read_to_string(root().join(path)).unwrap();
         for (number, (line, text)) in source.lines.iter().zip(file.lines()).enumerate() {
             if let Some(word) = MACROS.iter().find(|word| line.code.contains(**word)) {

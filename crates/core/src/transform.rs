@@ -25,7 +25,8 @@ pub trait Transform: Send + Sync {
         self.rows(batch)
     }
 
-    /// Returns the key under which the store has the row that the engine knows as `key`; `None` if no row gets that key.
+    /// Returns the key under which the store has the row that the engine knows as `key`; `None` if no row gets that
+    /// key.
     fn stored_key<'k>(&self, _table: &Table, key: &'k [u8]) -> Option<Cow<'k, [u8]>> {
         Some(key.into())
     }

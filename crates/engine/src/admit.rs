@@ -1,4 +1,5 @@
-//! Decides whether a command may write: the one table of what driftless refuses, and of what overrides each refusal. Pure.
+//! Decides whether a command may write: the one table of what driftless refuses, and of what overrides each refusal.
+//! Pure.
 //!
 //! Callers observe [`Fact`]s and pass them to [`admit`]. They may skip a costly observation if
 //! [`Permissions::overrides`] says that its fact would not matter.
@@ -12,7 +13,8 @@ pub struct Permissions {
     pub force: bool,
     /// With `force`: remove rows that only the destination has.
     pub prune: bool,
-    /// `snapshot: diff`: treat the data in the destination as an older state of the source, and fix only the differences.
+    /// `snapshot: diff`: treat the data in the destination as an older state of the source, and fix only the
+    /// differences.
     pub starts_with_diff: bool,
     /// Replace the copy, even if the source is now empty or is not the source that was copied. This ends when the copy
     /// first becomes consistent.

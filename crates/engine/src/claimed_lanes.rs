@@ -27,7 +27,8 @@ use crate::lane::inbox::{Inbox, inbox};
 use crate::lane::patches::{Patches, Staged};
 use crate::lane::progress::Progress;
 use crate::lane::runner::{Runner, Signals};
-use crate::pipeline::{Mode, Pipeline};
+use crate::mode::Mode;
+use crate::pipeline::Pipeline;
 use crate::reason::Reason;
 use crate::status::Phase;
 use crate::{preflight, report};
@@ -374,8 +375,8 @@ impl<'a> ClaimedLanes<'a> {
     }
 }
 
-/// Returns whether the session must compare both sides because the sink holds another writer's data. Without a `record`,
-/// also checks that the stream may begin.
+/// Returns whether the session must compare both sides because the sink holds another writer's data. Without a
+/// `record`, also checks that the stream may begin.
 async fn is_foreign(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> Result<bool> {
     match record {
         _ if pipeline.settings.mode == Mode::Overlay => Ok(false),

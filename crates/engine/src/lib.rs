@@ -21,6 +21,7 @@ pub mod diff;
 pub mod flow;
 mod key_hash;
 pub mod lane;
+pub mod mode;
 pub mod phase;
 pub mod pipeline;
 pub mod plan;

@@ -9,7 +9,7 @@ use driftless_core::guard::Guard;
 use driftless_core::model::{Batch, Owner, PipelineId, PipelineRecord, Scope};
 use driftless_core::sink::Sink;
 use driftless_core::source::{Fut, Source};
-use driftless_core::store::{Range, Store};
+use driftless_core::store::Store;
 use driftless_core::timing::Timing;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -19,32 +19,13 @@ use crate::clock::Clock;
 use crate::diff::tally::Tally;
 use crate::lane::host::Host;
 use crate::lane::runner::unless_stopped;
+use crate::mode::Mode;
 use crate::plan;
 use crate::status::Shared;
 
 /// A request to a running pipeline: compare both sides and write the differences. The pipeline sends the result through
 /// this channel.
 pub type RepairRequest = oneshot::Sender<Result<Tally>>;
-
-/// What a pipeline makes of the rows that are already in the sink.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
-    /// The sink becomes equal to the source.
-    Mirror,
-    /// The sink gets all rows of the source. Rows that only the sink has are neither removed nor counted: in a log, they
-    /// may be all that is left of an event.
-    Append,
-    /// The source's changes are written over whatever the sink holds, which is neither refused nor compared. For a
-    /// source that has no current rows, such as a range of a journal.
-    Overlay,
-}
-
-impl Mode {
-    /// Returns about `count` ranges of `sink` in which to look for rows that the source lacks.
-    pub(crate) async fn swept_ranges(self, sink: &dyn Store, count: usize) -> Result<Vec<Range>> {
-        if self == Self::Mirror { sink.ranges(count).await } else { Ok(Vec::new()) }
-    }
-}
 
 /// Settings of a pipeline.
 #[derive(Clone, Debug)]

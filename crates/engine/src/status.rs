@@ -165,8 +165,8 @@ impl Shared {
         *self.0.unconfirmed.lock() = None;
     }
 
-    /// Waits for `request`, which is sent to the sink at the time `now`. Until a request succeeds, the sink counts as stalled
-    /// since then.
+    /// Waits for `request`, which is sent to the sink at the time `now`. Until a request succeeds, the sink counts as
+    /// stalled since then.
     pub(crate) async fn confirmed<T, E>(
         &self,
         now: Duration,

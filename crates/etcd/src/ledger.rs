@@ -350,7 +350,7 @@ mod tests {
         assert!(names.read(None, None, rows.clone()).unwrap().is_none());
         rows.retain(|row| !row.key.ends_with(b"number") || row.key.starts_with(&old.all()));
         assert!(read(rows).is_err(), "a lane without a commit number must be refused");
-        assert!(read_stream(b"{\"format\":2}").unwrap_err().to_string().contains("newer"));
+        assert!(read_stream(b"{\"format\":2}").unwrap_err().to_string().contains("format 2"));
         assert!(read_stream(b"{}").is_err());
     }
 }

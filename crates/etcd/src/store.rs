@@ -92,7 +92,10 @@ impl Store for EtcdStore {
                 // Only a warning: another program owns these keys, and may write the first one later.
                 (0, _) if options.layout == Layout::Raw => {
                     let (stream, prefix) = (&options.stream, &options.prefix);
-                    tracing::warn!(pipeline = %stream, ?prefix, "there is no key under the prefix; check that `prefix` is right");
+                    tracing::warn!(
+                        pipeline = %stream, ?prefix,
+                        "there is no key under the prefix; check that `prefix` is right"
+                    );
                     Ok(())
                 }
                 (0, _) => Err(Error::refused(format!(

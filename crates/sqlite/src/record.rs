@@ -84,8 +84,8 @@ pub fn claim(connection: &Connection, claim: &Claim) -> Result<LaneRecord> {
     Ok(LaneRecord { epoch: taken.epoch, number: taken.number, heartbeat: 0, checkpoint })
 }
 
-/// Adds the mark [`CheckpointEntry::Replaced`] to every lane of every stream. The mark says that the destination has lost
-/// its items, but still has the checkpoints.
+/// Adds the mark [`CheckpointEntry::Replaced`] to every lane of every stream. The mark says that the destination has
+/// lost its items, but still has the checkpoints.
 pub fn mark_replaced(connection: &Connection) -> Result<()> {
     let text = "insert into driftless_checkpoint (stream, lane, partition, position) \
         select stream, lane, ?1, ?2 from driftless_lane where true on conflict do nothing";

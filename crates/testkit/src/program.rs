@@ -158,7 +158,8 @@ impl Site {
         self.spawn(self.command(verb, options))
     }
 
-    /// Starts `run`, and returns when it has stopped at its `n`-th passage of a failpoint (`crates/core/src/failpoint.rs`).
+    /// Starts `run`, and returns when it has stopped at its `n`-th passage of a failpoint
+    /// (`crates/core/src/failpoint.rs`).
     pub fn start_until(&self, failpoint: &str, n: u64) -> Running {
         self.spawn_until(self.command("run", &[]), failpoint, n)
     }

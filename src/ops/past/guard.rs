@@ -116,7 +116,8 @@ fn follows(record: &PipelineRecord) -> bool {
     plan::generation(&[record.frontier()]) > 0
 }
 
-/// Whether the destination has the identity of the journal's own source. So has a server that was restored from its files.
+/// Whether the destination has the identity of the journal's own source. So has a server that was restored from its
+/// files.
 async fn is_source(route: &Route, covers: &Coverage) -> Result<bool> {
     let Some(place) = route.sink.inspector.identity().await? else { return Ok(false) };
     let is_there = |partition: &PartitionId| {

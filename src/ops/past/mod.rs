@@ -13,7 +13,7 @@ use driftless_core::endpoint::SourceEndpoint;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, Micros, PartitionId, PipelineId, Position, Table};
 use driftless_core::store::Store;
-use driftless_engine::pipeline::Mode;
+use driftless_engine::mode::Mode;
 use driftless_engine::status::Shared;
 use driftless_journal::past::{Past, RecoveryPoint, Span, Speed, find_point};
 use driftless_journal::{Cursor, Disk, Keys, Reader, list};

@@ -401,7 +401,7 @@ fn check_reports_missing_permissions_and_limits_without_writing() {
     assert_eq!(site.run("clone", &[]).code, Some(2), "an operator must grant a missing permission");
     server.ctl(&["--user", &root, "role", "grant-permission", "writer", "--prefix=true", "readwrite", "/driftless/"]);
     let fine = said(0);
-    assert!(fine.contains("128 operations and 1536 KiB"), "{fine}");
+    assert!(fine.contains("128 operations, and is assumed to hold 1536 KiB"), "{fine}");
     let revision_of = |said: &str| said.split("\"revision\":").nth(1).map(|rest| rest[..3].to_owned());
     assert_eq!(revision_of(&before), revision_of(&revision()), "`check` must not write");
     site.done("clone", &[]);

@@ -131,8 +131,8 @@ fn route(name: &str, source: &Side, sink: &Side) {
 }
 
 /// Replicates a source under constant writes, with this many kills, also during the first copy. Fails unless both sides
-/// are equal at the end, no key ever went back, and no transaction was visible in part outside of a resync. Calls `then`
-/// while the program still runs and the writer has stopped. Returns a summary.
+/// are equal at the end, no key ever went back, and no transaction was visible in part outside of a resync. Calls
+/// `then` while the program still runs and the writer has stopped. Returns a summary.
 pub fn killed(name: &str, source: &Side, sink: &Side, kills: Histogram, then: impl FnOnce(&Site)) -> String {
     let stream = name.replace('→', "-to-").replace(' ', "-");
     let yaml = format!(

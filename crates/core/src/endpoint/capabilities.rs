@@ -11,9 +11,9 @@ use crate::store::Store;
 
 /// Questions about a side. None of them changes anything.
 pub trait Inspect: Send + Sync {
-    /// Returns the unique identity of the side's store, which does not depend on its name or address. `None` if the store
-    /// has no identity, or does not exist yet. `replay` must not write to its journal's own source, so it checks that no
-    /// partition name in the journal begins with this text.
+    /// Returns the unique identity of the side's store, which does not depend on its name or address. `None` if the
+    /// store has no identity, or does not exist yet. `replay` must not write to its journal's own source, so it checks
+    /// that no partition name in the journal begins with this text.
     fn identity(&self) -> Fut<'_, Option<String>> {
         Box::pin(async { Ok(None) })
     }
@@ -52,8 +52,8 @@ pub trait Slot: Send + Sync {
     fn leave(&self) -> Fut<'_, ()>;
 
     /// Removes what driftless created at the source for this stream. Returns one sentence for each thing removed. If
-    /// driftless may not remove the slot, returns an error finding with the SQL statement to run. The error is transient
-    /// while the slot is in use.
+    /// driftless may not remove the slot, returns an error finding with the SQL statement to run. The error is
+    /// transient while the slot is in use.
     fn remove(&self) -> Fut<'_, Vec<Finding>>;
 }
 

@@ -5,8 +5,6 @@
 
 use std::sync::Arc;
 
-
-
 use crate::endpoint::{Inspect, SourceEndpoint};
 use crate::error::Error;
 use crate::model::{Batch, Checkpoint, Finding, Position, Table};

@@ -3,8 +3,8 @@
 //! To open a side, driftless parses its settings and looks at files, but does not connect. So driftless reports
 //! mistakes in the settings of either side before it connects to any store.
 //!
-//! [`Settings::open_source`] returns a [`SourceEndpoint`], and [`Settings::open_sink`] a [`SinkEndpoint`]. What only some
-//! backends have is a capability with a type of its own, such as a [`Slot`] or a [`Database`].
+//! [`Settings::open_source`] returns a [`SourceEndpoint`], and [`Settings::open_sink`] a [`SinkEndpoint`]. What only
+//! some backends have is a capability with a type of its own, such as a [`Slot`] or a [`Database`].
 
 mod capabilities;
 pub mod facts;

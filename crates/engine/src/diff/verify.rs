@@ -30,7 +30,7 @@ use crate::clock::Clock;
 use crate::diff::compare::{self, Difference};
 use crate::diff::lookup::Lookup;
 use crate::diff::merge::{self, Finished, Page};
-use crate::pipeline::Mode;
+use crate::mode::Mode;
 
 /// LIMIT: how many times to check a key that keeps changing. A key that changes every time is counted as unsettled.
 const CHECKS_MAX: u32 = 10;

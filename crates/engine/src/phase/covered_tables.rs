@@ -1,4 +1,4 @@
-//! Tracks which tables the copy covers. Needed for sources that stream only selected tables, as PostgreSQL does with a
+//! Tracks which tables the copy covers. Needed for sources that stream only selected tables, such as those of a
 //! publication.
 //!
 //! If an operator adds a table to the stream, or drops and recreates a table, the stream delivers the table's new
@@ -15,7 +15,8 @@ use driftless_core::model::{Checkpoint, CheckpointEntry, PartitionId, Position, 
 use driftless_core::store::{Stamp, Store};
 
 use crate::claimed_lanes::ClaimedLanes;
-use crate::pipeline::{Mode, Pipeline};
+use crate::mode::Mode;
+use crate::pipeline::Pipeline;
 
 /// The name and the stamp of each table in the stream.
 type StreamedTables = Vec<(String, Stamp)>;

@@ -10,7 +10,8 @@ use driftless_core::pages::Pages;
 use driftless_core::store::{Range, Store};
 
 use crate::admit::Fact;
-use crate::pipeline::{Mode, Pipeline};
+use crate::mode::Mode;
+use crate::pipeline::Pipeline;
 use crate::plan::{self, Plan};
 use crate::preflight::seed::SampleComparison;
 use crate::report;
@@ -39,8 +40,8 @@ pub(crate) async fn holds_data(pipeline: &Pipeline) -> Result<bool> {
     Ok(true)
 }
 
-/// Checks both sides before the first claim of a stream, so that a refused pipeline leaves no record. Returns the result
-/// of [`holds_data`].
+/// Checks both sides before the first claim of a stream, so that a refused pipeline leaves no record. Returns the
+/// result of [`holds_data`].
 pub(crate) async fn before_first_claim(pipeline: &Pipeline) -> Result<bool> {
     let foreign = holds_data(pipeline).await?;
     pipeline.source_store.begin().await?;

@@ -25,7 +25,8 @@ use crate::writer::target::Target;
 use crate::writer::widen::{additions, renamed, unfilled, widen};
 use crate::{audit, ddl};
 
-/// Returns the tables that were dropped, or that got a column without its values: see [`driftless_core::sink::Sink::lost`].
+/// Returns the tables that were dropped, or that got a column without its values: see
+/// [`driftless_core::sink::Sink::lost`].
 ///
 /// # Errors
 /// Connection errors.

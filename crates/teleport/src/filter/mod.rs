@@ -1,8 +1,9 @@
 //! Decides which items of a source reach a sink, under which keys and with which values.
 //!
 //! A filter turns one store into another: the *image* of the source. Some items are missing in it, some have other
-//! keys, and some have other values. The filter is applied where the source is read ([`transforms()`]), so the engine sees
-//! the image as if it were the source. Nothing that is left out or masked ever reaches a lane, a comparison or a log.
+//! keys, and some have other values. The filter is applied where the source is read ([`transforms()`]), so the engine
+//! sees the image as if it were the source. Nothing that is left out or masked ever reaches a lane, a comparison or a
+//! log.
 //!
 //! The engine sees the sink through the same filter. If the filter could never have copied an item of the sink, that
 //! item belongs to another program. driftless neither removes nor counts it.
