@@ -8,6 +8,7 @@ COPY Cargo.toml Cargo.lock build.rs ./
 # `driftless --version` names the commit.
 COPY .git .git
 COPY benches benches
+COPY examples examples
 COPY crates crates
 COPY src src
 COPY tests tests

@@ -8,7 +8,7 @@ patches=()
 for name; do patches+=("$PWD/tests/mutants/$name.patch"); done
 [ "$#" -gt 0 ] || patches=("$PWD"/tests/mutants/*.patch)
 
-# Work on a replica of the tree and of its build, so that no other command ever meets a broken rule.
+# Work on a copy of the tree and of its build, so that no other command ever meets a broken rule.
 cargo test --locked --workspace --no-run
 target=$(realpath "${CARGO_TARGET_DIR:-target}")
 work=$target/mutants
