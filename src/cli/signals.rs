@@ -4,7 +4,7 @@
 //! next start recovers from that as from a crash.
 
 use driftless_core::error::{Error, Result};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::exit::Exit;
@@ -20,7 +20,8 @@ pub fn listen_quietly() -> Result<CancellationToken> {
 }
 
 /// Listens for the signal that a terminal sends when it closes.
-pub fn hangup() -> Result<Signal> {
+#[cfg(feature = "sqlite")]
+pub fn hangup() -> Result<tokio::signal::unix::Signal> {
     signal(SignalKind::hangup()).map_err(|error| Error::bug("cannot listen for signals").because(error))
 }
 

@@ -9,7 +9,6 @@ use driftless_core::convert::{Codec, Converter};
 use driftless_core::endpoint::{PipelineOptions, SinkEndpoint, SourceEndpoint, are_mirrored};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Layout, PipelineId, Scope, Slice, Unseen};
-use driftless_core::sink::Sink;
 use driftless_core::source::Source;
 use driftless_core::store::Store;
 use driftless_core::timing::Timing;

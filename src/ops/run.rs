@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use axum::routing::{get, post};
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::source::Source;
 use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use driftless_engine::diff::tally::Tally;
 use driftless_engine::pipeline::{Pipeline, RepairRequest};

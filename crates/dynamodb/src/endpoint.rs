@@ -6,7 +6,7 @@ use driftless_core::convert::Largest;
 use driftless_core::endpoint::facts::Facts;
 use driftless_core::endpoint::{Capacity, Inspect, PipelineOptions, Replicas, SinkEndpoint, SourceEndpoint};
 use driftless_core::model::{Finding, Layout, Table};
-use driftless_core::source::{Fut, Source};
+use driftless_core::source::Fut;
 
 use crate::{Access, DynamoSink, DynamoSource, DynamoStore, Options, Role, check, clock, describe, iam, units};
 

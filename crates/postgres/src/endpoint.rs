@@ -8,8 +8,7 @@ use driftless_core::endpoint::{
 };
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Finding, Layout, Level, Table, Unseen};
-use driftless_core::sink::Sink;
-use driftless_core::source::{Fut, Source};
+use driftless_core::source::Fut;
 use driftless_core::store::Store;
 
 use crate::admin::{check, unseen};

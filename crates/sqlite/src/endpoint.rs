@@ -6,7 +6,7 @@ use std::sync::Arc;
 use driftless_core::endpoint::{Inspect, SinkEndpoint, SourceEndpoint};
 use driftless_core::error::Result;
 use driftless_core::model::Finding;
-use driftless_core::source::{Fut, Source};
+use driftless_core::source::Fut;
 
 use crate::open::locate;
 use crate::{Options, Role, SqliteSink, SqliteSource, SqliteStore, check};

@@ -19,7 +19,7 @@ use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, Micros, PipelineId, Row, Table, Unseen};
 use driftless_core::pages::Pages;
 use driftless_core::sink::Sink;
-use driftless_core::source::{Fut, Source};
+use driftless_core::source::Fut;
 use driftless_core::store::{Range, Store};
 use driftless_core::telemetry::waits::Waiting;
 use foldhash::fast::FixedState;

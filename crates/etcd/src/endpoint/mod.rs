@@ -7,7 +7,7 @@ use std::sync::Arc;
 use driftless_core::endpoint::{Capacity, Inspect, PipelineOptions, Side, SinkEndpoint, SourceEndpoint, settings_of};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::Finding;
-use driftless_core::source::{Fut, Source};
+use driftless_core::source::Fut;
 
 use crate::endpoint::settings::EtcdSettings;
 use crate::{Cluster, EtcdSink, EtcdSource, EtcdStore, Options, Role, check};

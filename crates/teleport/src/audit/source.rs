@@ -6,7 +6,7 @@ use std::sync::Arc;
 use driftless_core::convert::Events;
 use driftless_core::error::Result;
 use driftless_core::model::{Batch, Event, Op, Table};
-use driftless_core::source::{Fut, Source};
+use driftless_core::source::Fut;
 use driftless_core::store::{Range, Store};
 use driftless_core::transform::Transform;
 use parking_lot::Mutex;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use driftless_core::convert::Bodies;
 use driftless_core::error::Result;
 use driftless_core::model::{Batch, Edit, Table};
-use driftless_core::source::{Fut, Source};
+use driftless_core::source::Fut;
 use driftless_core::store::{Range, Store};
 use driftless_core::telemetry;
 use driftless_core::transform::Transform;
