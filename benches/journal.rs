@@ -475,7 +475,7 @@ async fn engine(span: Span, total: u64) -> Duration {
         settings: Settings {
             stream: PipelineId::new("bench"),
             owner: Owner("bench".into()),
-            scope: Scope { layout: "memory".into(), extent: String::new(), lanes: 1 },
+            scope: Scope { layout: "memory".into(), extent: String::new(), lanes: 1, history: None },
             memory: 256 * MIB,
             parallel: 1,
             mode: Mode::Mirror,

@@ -71,7 +71,7 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
         settings: Settings {
             stream: PipelineId::new("bench"),
             owner: Owner("bench".into()),
-            scope: Scope { layout: "memory".into(), extent: String::new(), lanes },
+            scope: Scope { layout: "memory".into(), extent: String::new(), lanes, history: None },
             memory: 64 << 20,
             parallel: 1,
             mode: Mode::Mirror,

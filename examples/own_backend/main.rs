@@ -103,6 +103,7 @@ mod tests {
         Rig {
             source,
             store,
+            control: None,
             sink_store: Arc::<Map>::clone(&sink),
             sink,
             stream: stream(),

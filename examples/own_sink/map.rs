@@ -22,8 +22,7 @@ pub struct Map(pub Arc<Mutex<Data>>);
 
 pub struct Data {
     rows: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// The record of each stream, and its [`Takeover::floor`].
-    records: BTreeMap<PipelineId, (PipelineRecord, u64)>,
+    records: BTreeMap<PipelineId, PipelineRecord>,
     on_change: Box<OnChange>,
 }
 
@@ -40,27 +39,11 @@ impl Data {
     fn claim(&mut self, claim: &Claim) -> Result<LaneRecord> {
         let known = self.records.get(&claim.stream);
         if known.is_none() {
-            ledger::refuse_neighbours(
-                claim,
-                "the map",
-                self.records.keys().filter(|one| !one.is_mark()).map(PipelineId::as_str),
-            )?;
+            ledger::refuse_neighbours(claim, "the map", self.records.keys().map(PipelineId::as_str))?;
         }
-        let Takeover { epoch, divides, floor, foreign, .. } =
-            Takeover::of(claim, known.map(|(record, floor)| (record, *floor)), false)?;
-        let mut lanes = match known {
-            Some((record, _)) if !divides => record.lanes.clone(),
-            _ => {
-                let checkpoint = known.map(|(record, _)| record.frontier()).unwrap_or_default();
-                vec![LaneRecord { checkpoint, ..LaneRecord::default() }; claim.scope.lanes.into()]
-            }
-        };
-        let lane = &mut lanes[usize::from(claim.lane)];
-        lane.epoch = epoch;
-        let (claimed, owner, scope) = (lane.clone(), claim.owner.clone(), claim.scope.clone());
-        let record = PipelineRecord { format: PipelineRecord::FORMAT, owner, scope, foreign, lanes };
-        self.records.insert(claim.stream.clone(), (record, floor));
-        Ok(claimed)
+        let Takeover { record, lane, .. } = Takeover::of(claim, "", known, false)?;
+        self.records.insert(claim.stream.clone(), record);
+        Ok(lane)
     }
 }
 
@@ -80,7 +63,7 @@ impl Sink for Map {
     }
 
     fn inspect<'a>(&'a self, stream: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
-        Box::pin(async { Ok(self.0.lock().records.get(stream).map(|(record, _)| record.clone())) })
+        Box::pin(async { Ok(self.0.lock().records.get(stream).cloned()) })
     }
 
     fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
@@ -94,7 +77,7 @@ impl Sink for Map {
     fn forget<'a>(&'a self, stream: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
         Box::pin(async {
             let mut data = self.0.lock();
-            if let Some((now, _)) = data.records.get(stream) {
+            if let Some(now) = data.records.get(stream) {
                 ledger::refuse_if_claimed(stream, seen, now)?;
             }
             data.records.remove(stream);
@@ -114,7 +97,7 @@ impl MapWriter {
     fn apply(&self, commit: &Commit) -> Result<()> {
         let mut data = self.map.0.lock();
         let record = data.records.get_mut(&self.claim.stream);
-        let lane = record.and_then(|(record, _)| record.lanes.get_mut(usize::from(self.claim.lane)));
+        let lane = record.and_then(|record| record.lanes.get_mut(usize::from(self.claim.lane)));
         let lane =
             lane.filter(|lane| lane.epoch == self.epoch).ok_or_else(|| Error::fenced("the lane has another owner"))?;
         if CommitState::of(lane.number, commit.number, self.sent)? == CommitState::Landed {

@@ -269,10 +269,9 @@ impl Findings {
     }
 
     async fn check_record(&mut self, route: &Route, record: &PipelineRecord) {
-        if !route.keeps_lanes && record.scope.lanes != route.scope.lanes {
+        if route.pipeline.lanes != crate::config::Lanes::Auto && record.scope.lanes != route.scope.lanes {
             let what = format!(
-                "the pipeline has {} lanes, and `lanes` is now {}; `run` changes the number after it has written all \
-                 received changes",
+                "the pipeline has {} lanes, and `lanes` is now {}; `run` resyncs the replica",
                 record.scope.lanes, route.scope.lanes
             );
             self.add("dst", Level::Note, what, "");

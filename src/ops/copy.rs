@@ -50,7 +50,7 @@ pub async fn copy(
         () = stop.cancelled() => return Ok(None),
     }
     let owner = ownership.owner().clone();
-    let demotion = Some(mark::demotion(&route, &owner));
+    let demotion = mark::demotion(&route);
     let work = Work { demotion, ..work::pipeline(&route, config, owner, status, stop) };
     let Some(copied) = once(work, &route).await? else { return Ok(None) };
     if copied.kept > 0 {

@@ -67,7 +67,7 @@ async fn promote_objects(objects: &[(ObjectRoute, Result<()>)], dry_run: bool) -
 /// shares its destination with a pipeline that was not chosen.
 async fn refuse_conflicts(config: &Config) -> Result<()> {
     promote::refuse_two_copies_of_a_cluster(config)?;
-    let place = |route: &Route| (route.sink.place.clone(), route.sink.promotion_stream());
+    let place = |route: &Route| (route.sink.place.clone(), route.sink.part.clone());
     for other in &config.unselected {
         let there = Route::open(config, other)?;
         for one in &config.pipelines {

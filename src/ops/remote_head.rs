@@ -50,18 +50,12 @@ pub(super) async fn head(source: Arc<dyn Source>, local: Local, frontier: Checkp
 /// partition also has those of its parent.
 pub(super) fn to_json(head: &Checkpoint) -> Value {
     let open = head.iter().filter(|(_, at)| **at != Position::End);
-    Value::Object(open.map(|(partition, at)| (partition.to_string(), at.to_string().into())).collect())
+    serde_json::json!(open.map(|(partition, at)| (partition.clone(), at.clone())).collect::<Checkpoint>())
 }
 
 fn from_json(answer: &Value) -> Result<Checkpoint> {
     let other = "cannot ask the running process for the head: it runs another version of driftless; restart it";
-    let broken = || Error::corrupt(other);
-    let all: &Map<String, Value> = answer.as_object().ok_or_else(broken)?;
-    let place = |(partition, at): (&String, &Value)| {
-        let at = at.as_str().ok_or_else(broken)?.parse().map_err(|_| broken())?;
-        Ok((PartitionId::new(partition.as_str()), at))
-    };
-    all.iter().map(place).collect()
+    serde::Deserialize::deserialize(answer).map_err(|_| Error::corrupt(other))
 }
 
 #[cfg(test)]

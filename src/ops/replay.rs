@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Layout, Op, Row, family};
+use driftless_core::model::{Batch, HistoryRange, Layout, Op, Row, family};
 use driftless_core::pool::Pool;
 use driftless_engine::status::Shared;
 use driftless_journal::past::{Bound as Resolved, EmptyStore, Past, RecoveryPoint, Speed, Survey, find_point, survey};
@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{Config, Pipeline};
 use crate::ops::journal::{Bound, time};
 use crate::ops::outcome::{PlannedChanges, Replayed};
-use crate::ops::past::{Coverage, PastRun, seek, speed, time_range};
+use crate::ops::past::{PastRun, seek, speed, time_range};
 use crate::ops::route::Route;
 use crate::ops::view::positions;
 
@@ -123,7 +123,7 @@ fn category(row: Row<'_>, layout: Layout) -> std::borrow::Cow<'_, str> {
     }
 }
 
-fn replayed(pipeline: &Pipeline, covers: &Coverage, found: &Survey) -> Replayed {
+fn replayed(pipeline: &Pipeline, covers: &HistoryRange, found: &Survey) -> Replayed {
     Replayed {
         name: pipeline.name.clone(),
         from: positions(&covers.begin),
@@ -135,7 +135,7 @@ fn replayed(pipeline: &Pipeline, covers: &Coverage, found: &Survey) -> Replayed 
 }
 
 /// Reads the range once to check it, and opens a route from the journal to the destination.
-async fn open(work: &PastRun<'_>, covers: &Coverage, speed: Speed) -> Result<(Survey, Arc<Past>, Route)> {
+async fn open(work: &PastRun<'_>, covers: &HistoryRange, speed: Speed) -> Result<(Survey, Arc<Past>, Route)> {
     let span = work.span(covers);
     let past = Past::new(span.clone(), speed);
     let found = work.reading(move |_, _| survey(&span)).await?;
@@ -144,7 +144,7 @@ async fn open(work: &PastRun<'_>, covers: &Coverage, speed: Speed) -> Result<(Su
 }
 
 /// Finds the start and the end of the replay in the journal as it is now.
-async fn find(work: &PastRun<'_>, options: &ReplayOptions, request: String) -> Result<Coverage> {
+async fn find(work: &PastRun<'_>, options: &ReplayOptions, request: String) -> Result<HistoryRange> {
     let (from, until) = (options.from.clone(), options.until.clone());
     let ends = work.reading(move |disk, keys| {
         let through = Reader::settled(&**disk);
@@ -160,7 +160,7 @@ async fn find(work: &PastRun<'_>, options: &ReplayOptions, request: String) -> R
     });
     let (begin, end) = ends.await?;
     let (whole, frame) = (begin.at.clone(), begin.frame);
-    Ok(Coverage { request, snapshot: 0, whole, begin: begin.at, frame, end, later: true })
+    Ok(HistoryRange { request, snapshot: None, whole, begin: begin.at, frame, end, later: true })
 }
 
 /// Finds a time or position in the journal. Fails if the journal does not hold it.

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
+use driftless_core::model::HistoryRange;
 use driftless_core::store::Store as _;
 use driftless_engine::status::Shared;
 use driftless_journal::past::{Pages, Past, RecoveryPoint, Speed, base, survey};
@@ -15,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{Config, Pipeline};
 use crate::ops::journal::{Bound, time};
 use crate::ops::outcome::Restored;
-use crate::ops::past::{Coverage, PastRun, seek};
+use crate::ops::past::{PastRun, seek};
 use crate::ops::view::positions;
 
 /// Restores the state at `at`. Returns `None` if told to stop before the end. The same command then continues where it
@@ -48,8 +49,8 @@ pub async fn restore(
     let (found, pages, snapshot) = work
         .reading(move |disk, keys| {
             let found = survey(&span)?;
-            let snapshot = snapshots(disk, keys)?.into_iter().find(|snapshot| snapshot.id == number);
-            let gone = || Error::position_lost(format!("the journal no longer has snapshot {number}"));
+            let snapshot = snapshots(disk, keys)?.into_iter().find(|snapshot| Some(snapshot.id) == number);
+            let gone = || Error::position_lost("the journal no longer has the snapshot with which this restore began");
             let snapshot = snapshot.ok_or_else(gone)?;
             let pages = Pages::open(disk, keys, snapshot, &found.tables)?;
             Ok((found, pages, snapshot))
@@ -79,7 +80,7 @@ pub async fn restore(
 }
 
 /// Finds the snapshot and the end of the changes in the journal as it is now.
-async fn find(work: &PastRun<'_>, at: &Bound, request: String) -> Result<Coverage> {
+async fn find(work: &PastRun<'_>, at: &Bound, request: String) -> Result<HistoryRange> {
     let at = at.clone();
     let found = work.reading(move |disk, keys| {
         let through = Reader::settled(&**disk);
@@ -92,7 +93,7 @@ async fn find(work: &PastRun<'_>, at: &Bound, request: String) -> Result<Coverag
     });
     let (base, RecoveryPoint { at: end, has_more: later, .. }) = found.await?;
     let (begin, whole) = (base.begin, base.whole);
-    Ok(Coverage { request, snapshot: base.snapshot.id, begin, frame: base.snapshot.began, whole, end, later })
+    Ok(HistoryRange { request, snapshot: Some(base.snapshot.id), begin, frame: base.snapshot.began, whole, end, later })
 }
 
 /// Returns the error for a moment that the journal cannot restore. The error names the earliest possible moment.

@@ -53,8 +53,7 @@ pub struct Route {
     pub converter: Arc<dyn Converter>,
     /// What the stream covers, and its number of lanes.
     pub scope: Scope,
-    /// Whether the configuration sets no fixed number of `lanes`. If so, an existing stream keeps its recorded number.
-    pub keeps_lanes: bool,
+
     /// The pipeline's directory for local state.
     pub local: Local,
 
@@ -159,7 +158,7 @@ impl Route {
                 None => converter(from.registration(), to.registration(), layout, &largest)?,
             },
             scope: scope(pipeline),
-            keeps_lanes: pipeline.lanes == Lanes::Auto,
+
             local: Local::new(&config.state_dir, &pipeline.name),
             source,
             sink,
@@ -320,12 +319,12 @@ impl Route {
     }
 
     /// Uses the number of lanes that the destination has recorded, unless the configuration sets a number. The default
-    /// may differ in a new release, and an existing stream can change its number of lanes only after a drain.
+    /// may differ in a new release, and another number costs a resync.
     ///
     /// # Errors
     /// When the destination does not answer.
     pub async fn keep_lanes(&mut self) -> Result<()> {
-        if self.keeps_lanes
+        if self.pipeline.lanes == Lanes::Auto
             && let Some(record) = self.sink.sink.inspect(&self.stream).await?
         {
             self.scope.lanes = record.scope.lanes;
@@ -408,7 +407,7 @@ fn scope(pipeline: &Pipeline) -> Scope {
     let (place, rules) = (dst.written_part(src), pipeline.rules.layout());
     let slice = src.slice().map(|slice| format!(", {slice}")).unwrap_or_default();
     let layout = format!("{} {} {}{place}{rules}{slice}", src.layout(), src.backend(), dst.backend());
-    Scope { layout, extent: extent.join("\n"), lanes }
+    Scope { layout, extent: extent.join("\n"), lanes, history: None }
 }
 
 #[cfg(test)]

@@ -270,7 +270,7 @@ async fn run_pipeline(config: &Config, route: &mut Route, status: Shared, stop: 
             route.local.save_differences(&route.sides(), None);
         }
         let owner = ownership.owner().clone();
-        let demotion = Some(mark::demotion(route, &owner));
+        let demotion = mark::demotion(route);
         let pipeline = Pipeline { demotion, ..work::pipeline(route, config, owner, status.clone(), halt.clone()) };
         let running = Box::pin(pair::with_warnings(route, Box::pin(pipeline.run(&mut repairs))));
         let running = saving_progress(route, &status, running);

@@ -42,8 +42,7 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
         seen => seen?,
     };
     if let Ok(Some(mark)) = mark {
-        let at = jiff::Timestamp::from_microsecond(mark.at).map(|at| at.to_string()).unwrap_or_default();
-        return Ok(View::new(&pipeline.name, State::Promoted, [Reason::Promoted(at)]));
+        return Ok(View::new(&pipeline.name, State::Promoted, [Reason::Promoted(mark.at)]));
     }
     let mut view = from_records(&pipeline.name, &route.scope.extent, seen.record.as_ref(), head.as_ref().ok());
     if state != State::Stopped {
@@ -176,11 +175,11 @@ mod tests {
             marks.iter().map(|(name, position)| (PartitionId::new(*name), position.clone())).collect();
         checkpoint.advance(&plan::scope("all"), &Position::End);
         PipelineRecord {
-            format: PipelineRecord::FORMAT,
-            owner: Owner("us".into()),
-            scope: Scope { layout: String::new(), extent: "all".into(), lanes: 1 },
-            foreign: false,
             lanes: vec![LaneRecord { epoch: 4, number: 9, heartbeat: 0, checkpoint }],
+            ..PipelineRecord::new(
+                Owner("us".into()),
+                Scope { layout: String::new(), extent: "all".into(), lanes: 1, history: None },
+            )
         }
     }
 

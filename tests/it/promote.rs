@@ -417,7 +417,7 @@ fn promote_disturbed((folder, site): (tempfile::TempDir, Site), rounds: usize, d
         assert_eq!(done["promoted"], true, "round {round}");
         assert_eq!(site.run("gate", &[]).code, Some(0));
         let db = SqliteDb::at(&sink);
-        let end = (db.dump(now_us()), db.query("select stream from driftless_lane order by stream"));
+        let end = (db.dump(now_us()), db.query("select name from sqlite_schema order by name"));
         assert_eq!(*expected.get_or_insert_with(|| end.clone()), end, "round {round}");
     }
 }

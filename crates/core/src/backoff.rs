@@ -15,25 +15,52 @@ pub fn jitter(most: Duration) -> Duration {
     most.mul_f64(0.5 + f64::from(nanos % 1_000) / 2_000.0)
 }
 
-/// Exponential backoff with [`jitter`], for the retries of one operation.
-#[derive(Debug)]
+/// How an operation is retried: exponential backoff with [`jitter`].
+#[derive(Clone, Copy, Debug)]
 pub struct Backoff {
     first: Duration,
     longest: Duration,
-    attempt: u32,
+    tries: u32,
+    patience: Duration,
 }
 
 impl Backoff {
     /// Creates a backoff whose first pause is at most `first`. No pause is longer than `longest`.
     pub const fn new(first: Duration, longest: Duration) -> Self {
-        Self { first, longest, attempt: 0 }
+        Self { first, longest, tries: u32::MAX, patience: Duration::MAX }
     }
 
-    /// Pauses before the next attempt.
-    pub async fn wait(&mut self) {
-        let pause = pause(self.first, self.longest, self.attempt);
-        self.attempt = self.attempt.saturating_add(1);
-        tokio::time::sleep(jitter(pause)).await;
+    /// Gives up after this many attempts, the first included.
+    #[must_use]
+    pub const fn tries(self, tries: u32) -> Self {
+        Self { tries, ..self }
+    }
+
+    /// Gives up when an attempt fails this long after the first began.
+    #[must_use]
+    pub const fn within(self, patience: Duration) -> Self {
+        Self { patience, ..self }
+    }
+
+    /// Calls `attempt` until `should_retry` says no to its outcome, or a limit is reached. Returns the last outcome.
+    pub async fn retry<F: Future>(
+        self,
+        mut attempt: impl FnMut() -> F,
+        mut should_retry: impl FnMut(&F::Output) -> bool,
+    ) -> F::Output {
+        let (begun, mut failures) = (tokio::time::Instant::now(), 0);
+        loop {
+            match attempt().await {
+                outcome
+                    if !should_retry(&outcome) || failures + 1 >= self.tries || begun.elapsed() >= self.patience =>
+                {
+                    return outcome;
+                }
+                _ => {}
+            }
+            tokio::time::sleep(jitter(pause(self.first, self.longest, failures))).await;
+            failures += 1;
+        }
     }
 }
 

@@ -7,11 +7,13 @@
 //! an earlier owner cannot commit any more.
 
 use crate::error::{Error, Result};
-use crate::model::{Claim, LaneRecord, PartitionId, PipelineId, PipelineRecord, Slice, bucket};
+use crate::model::{
+    Checkpoint, CheckpointEntry, Claim, LaneRecord, PartitionId, PipelineId, PipelineRecord, Position, Slice, bucket,
+};
 
 /// What a sink's records say about a lane that a process wants to claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LaneState {
+enum LaneState {
     /// The sink has no record of the lane.
     Missing,
     /// The lane was created when the number of lanes changed, and has not been claimed since. Any claim may take it.
@@ -31,7 +33,7 @@ pub enum LaneState {
 /// Fenced, if another process has claimed the lane, or deleted its record, since the claimer read that record.
 /// Transient, if the claim requires an idle lane, but the owner has committed again. Bug, if the stream does not have
 /// this lane.
-pub fn admit(claim: &Claim, lane: LaneState) -> Result<()> {
+fn admit(claim: &Claim, lane: LaneState) -> Result<()> {
     let refused = |what: &str| format!("cannot {claim}: {what}");
     if claim.lane >= claim.scope.lanes {
         return Err(Error::bug(refused("the pipeline has no such lane")));
@@ -52,26 +54,11 @@ pub fn admit(claim: &Claim, lane: LaneState) -> Result<()> {
     }
 }
 
-/// Fails unless a stored record has the `format` that this version writes.
-///
-/// # Errors
-/// Config, for any other format.
-pub fn refuse_other_format(format: impl Into<i128>) -> Result<()> {
-    let (format, known) = (format.into(), PipelineRecord::FORMAT);
-    if format == i128::from(known) {
-        return Ok(());
-    }
-    Err(Error::config(format!(
-        "cannot read a checkpoint record: it has format {format}, and this driftless knows only format {known}; use \
-         the version that wrote it"
-    )))
-}
-
 /// Fails if the claim's layout differs from `layout`, the layout that the sink has recorded for the stream.
 ///
 /// # Errors
 /// Config, if the layouts differ.
-pub fn refuse_other_layout(claim: &Claim, layout: &str) -> Result<()> {
+fn refuse_other_layout(claim: &Claim, layout: &str) -> Result<()> {
     if layout == claim.scope.layout {
         return Ok(());
     }
@@ -121,50 +108,63 @@ pub fn refuse_if_claimed(stream: &PipelineId, seen: &PipelineRecord, now: &Pipel
     Err(Error::fenced(format!("cannot forget pipeline {stream}: another process has claimed it")))
 }
 
-/// What a claim changes, in a store that has a record for the stream and one for each lane.
-///
-/// A *division* is an assignment of keys to lanes. When the number of lanes changes, a new division begins, and every
-/// lane gets a new record. The new lanes start at the frontier, the checkpoint that all old lanes had passed.
+/// What a claim changes. A sink only stores this decision, on the condition that its records are still the same.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Takeover {
-    /// The lane's new epoch.
-    pub epoch: u64,
-    /// The lane's record before the claim. `None` if the claim creates the record.
-    pub lane: Option<LaneRecord>,
-    /// Whether the claim gives all lanes new records, which begins a new division.
-    pub divides: bool,
-    /// The highest epoch that any lane had before the lanes last got new records; 0 if that never happened. All
-    /// current epochs are higher.
-    pub floor: u64,
-    /// Whether the destination held data that the stream did not write; see [`Claim::foreign`].
-    pub foreign: bool,
+    /// The pipeline's record after the claim.
+    pub record: PipelineRecord,
+    /// The claimed lane's record after the claim.
+    pub lane: LaneRecord,
+    /// Whether the sink must create the lane's record, with its checkpoint. Otherwise only its epoch rises by one.
+    pub creates: bool,
+    /// Whether the sink must first delete the records of all lanes, which fences their writers.
+    pub resets: bool,
 }
 
 impl Takeover {
-    /// Decides what `claim` changes. `known` is the stream's record and stored [`Takeover::floor`], if any. `replaced`
-    /// says that the sink has lost the copied data, so that the lanes must start again.
+    /// Decides what `claim` changes. `target` is the sink's [`PipelineRecord::target`], and `known` the stored record.
+    /// `replaced` says that the sink has lost the copied data, so that the lanes must start again.
     ///
     /// # Errors
-    /// Those of [`admit`] and [`refuse_other_layout`].
-    pub fn of(claim: &Claim, known: Option<(&PipelineRecord, u64)>, replaced: bool) -> Result<Self> {
-        let Some((record, floor)) = known else {
-            admit(claim, LaneState::Missing)?;
-            return Ok(Self { epoch: 1, lane: None, divides: false, floor: 0, foreign: claim.foreign });
-        };
+    /// Fenced, if another process has claimed the lane, or deleted its record, since the claimer read that record.
+    /// Transient, if the claim requires an idle lane, but its owner has committed again. Config, if the layout differs.
+    pub fn of(claim: &Claim, target: &str, known: Option<&PipelineRecord>, replaced: bool) -> Result<Self> {
+        let mut record =
+            known.cloned().unwrap_or_else(|| PipelineRecord::new(claim.owner.clone(), claim.scope.clone()));
         refuse_other_layout(claim, &record.scope.layout)?;
-        let lane = record.lanes.get(usize::from(claim.lane)).filter(|lane| lane.epoch > 0);
-        let state = match lane {
+        let state = match record.lanes.get(usize::from(claim.lane)).filter(|lane| lane.epoch > 0) {
             Some(lane) => LaneState::Claimed { epoch: lane.epoch, number: lane.number },
-            None if floor > 0 => LaneState::New,
+            None if record.floor > 0 => LaneState::New,
             None => LaneState::Missing,
         };
         admit(claim, state)?;
-        let divides = replaced || record.scope.lanes != claim.scope.lanes;
-        let lane = lane.filter(|_| !divides).cloned();
-        let floor = if divides { record.lanes.iter().map(|lane| lane.epoch).fold(floor, u64::max) } else { floor };
-        let epoch = lane.as_ref().map_or(floor, |lane| lane.epoch) + 1;
-        Ok(Self { epoch, lane, divides, floor, foreign: record.foreign || claim.foreign })
+        let resets = replaced || record.scope.lanes != claim.scope.lanes;
+        (record.owner, record.scope, record.target) = (claim.owner.clone(), claim.scope.clone(), target.to_owned());
+        record.foreign |= claim.foreign;
+        if resets {
+            record.floor = record.lanes.iter().map(|lane| lane.epoch).fold(record.floor, u64::max);
+            record.start = after_reset(record.frontier(), replaced);
+            record.reset_lanes();
+        }
+        let lane = &mut record.lanes[usize::from(claim.lane)];
+        let creates = lane.epoch == 0;
+        (lane.epoch, lane.heartbeat) = (lane.epoch.max(record.floor) + 1, 0);
+        Ok(Self { lane: lane.clone(), record, creates, resets })
     }
+}
+
+/// Returns the checkpoint of lanes that were reset. Keys may be in other lanes now, so it has no positions, and the next
+/// session resyncs. It keeps what is known of the replica as a whole, such as its source and its generation.
+fn after_reset(mut frontier: Checkpoint, replaced: bool) -> Checkpoint {
+    use CheckpointEntry::{Ended, Range, Replaced, Reset, Scope, Table};
+    // A pipeline without positions has written nothing that could be lost.
+    if replaced && !frontier.is_empty() {
+        frontier.advance(&Replaced.id(), &Position::End);
+    }
+    frontier
+        .retain(|name| !matches!(CheckpointEntry::of(name), None | Some(Range(..) | Scope(_) | Table(_) | Ended(_))));
+    frontier.advance(&Reset.id(), &Position::End);
+    frontier
 }
 
 /// A sink may spread a checkpoint over `slots` records. Returns the index of the record that holds `partition`.
@@ -211,7 +211,7 @@ mod tests {
 
     fn claim(lane: u16, lanes: u16, seen_epoch: Option<u64>, seen_commit: Option<u64>) -> Claim {
         let (stream, owner) = (PipelineId::new("s"), Owner("me".into()));
-        let scope = Scope { layout: "teleport".into(), extent: String::new(), lanes };
+        let scope = Scope { layout: "items".into(), extent: String::new(), lanes, history: None };
         Claim { stream, lane, owner, scope, seen_epoch, seen_commit, foreign: false }
     }
 
@@ -241,11 +241,11 @@ mod tests {
         let record = |epochs: &[u64]| {
             let Claim { owner, scope, .. } = claim(0, epochs.len() as u16, None, None);
             let lanes = epochs.iter().map(|epoch| LaneRecord { epoch: *epoch, number: 7, ..LaneRecord::default() });
-            PipelineRecord { format: 1, owner, scope, foreign: false, lanes: lanes.collect() }
+            PipelineRecord { lanes: lanes.collect(), ..PipelineRecord::new(owner, scope) }
         };
         // Each case has three parts. What the sink knows: the epochs of the lanes, their floor, whether the data is
         // gone. The claim: its lane, and its number of lanes. What is expected: the new epoch, whether the claim finds
-        // a record, whether it begins a new division, the new floor.
+        // a record, whether it resets the lanes, the new floor.
         let cases = [
             ((&[3, 0][..], 0, false), (0, 2), (4, true, false, 0)),
             ((&[3, 0], 0, false), (1, 2), (1, false, false, 0)),
@@ -255,16 +255,16 @@ mod tests {
             ((&[3, 5], 0, true), (1, 2), (6, false, true, 5)),
         ];
         for ((epochs, floor, replaced), (lane, lanes), expected) in cases {
-            let known = record(epochs);
+            let known = PipelineRecord { floor, ..record(epochs) };
             let seen_epoch = known.lanes.get(usize::from(lane)).map(|lane| lane.epoch).filter(|epoch| *epoch > 0);
-            let taken = Takeover::of(&claim(lane, lanes, seen_epoch, None), Some((&known, floor)), replaced).unwrap();
-            let found = (taken.epoch, taken.lane.is_some(), taken.divides, taken.floor);
+            let taken = Takeover::of(&claim(lane, lanes, seen_epoch, None), "", Some(&known), replaced).unwrap();
+            let found = (taken.lane.epoch, !taken.creates, taken.resets, taken.record.floor);
             assert_eq!(found, expected, "{epochs:?} {floor} {replaced}: lane {lane} of {lanes}");
         }
-        assert_eq!(Takeover::of(&claim(1, 2, None, None), None, false).unwrap().epoch, 1);
+        assert_eq!(Takeover::of(&claim(1, 2, None, None), "", None, false).unwrap().lane.epoch, 1);
         let other = PipelineRecord { scope: Scope { layout: "raw".into(), ..record(&[1]).scope }, ..record(&[1]) };
         assert_eq!(
-            Takeover::of(&claim(0, 1, Some(1), None), Some((&other, 0)), false).unwrap_err().fault(),
+            Takeover::of(&claim(0, 1, Some(1), None), "", Some(&other), false).unwrap_err().fault(),
             Fault::Config
         );
     }
@@ -289,6 +289,24 @@ mod tests {
                 assert_eq!(error.fault(), Fault::Config);
                 assert!(error.to_string().contains(&format!("table t belongs to pipeline {neighbour};")), "{error}");
             }
+        }
+    }
+
+    #[test]
+    fn a_reset_keeps_no_position_but_remembers_the_source() {
+        let mut known = Takeover::of(&claim(0, 1, None, None), "t", None, false).unwrap().record;
+        let names = ["p", "!snapshot/3", "!snapshot/3/..", "!scope/a", "!table/7", "!source/b", "!heartbeat/c"];
+        known.lanes[0].checkpoint = names.into_iter().map(|name| (PartitionId::new(name), Position::End)).collect();
+        let record = Takeover::of(&claim(0, 2, Some(1), None), "t", Some(&known), false).unwrap().record;
+        let expected = concat!(
+            r#"{"format":2,"owner":"me","scope":{"layout":"items","extent":"","lanes":2},"foreign":false,"target":"t","#,
+            r#""floor":1,"start":{"!heartbeat/c":"end","!reset":"end","!snapshot/3":"end","!source/b":"end"}}"#
+        );
+        assert_eq!(record.manifest(), expected);
+        assert_eq!(PipelineRecord::from_manifest(expected.as_bytes()).unwrap().checkpoints(), record.checkpoints());
+        let no_lanes = expected.replace(r#""lanes":2"#, r#""lanes":0"#);
+        for (json, fault) in [(r#"{"format":1}"#, Fault::Config), ("{}", Fault::Corrupt), (&no_lanes, Fault::Corrupt)] {
+            assert_eq!(PipelineRecord::from_manifest(json.as_bytes()).unwrap_err().fault(), fault, "{json}");
         }
     }
 

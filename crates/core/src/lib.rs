@@ -7,12 +7,13 @@
 //! | [`model`], [`error`], [`timing`] | plain values: batches, checkpoints, claims; the one error type; periods and limits |
 //! | [`source`], [`sink`], [`store`], [`convert`], [`transform`], [`guard`], [`pool`] | the contracts between the engine and a backend |
 //! | [`endpoint`], [`yaml`] | how a backend reads its settings, and opens a source or a destination |
-//! | [`ledger`] | who owns a pipeline and which commit comes next: the rules of all sinks |
+//! | [`ledger`], [`control`] | who owns a pipeline, which commit comes next, and which side is live: the rules of all sinks |
 //! | [`conditional`], [`tail`], [`pages`], [`backoff`], [`tls`] | parts that several crates would otherwise repeat |
 //! | [`telemetry`], [`failpoint`] | logs and metrics; places at which a test can stop the program |
 
 pub mod backoff;
 pub mod conditional;
+pub mod control;
 pub mod convert;
 pub mod endpoint;
 pub mod error;

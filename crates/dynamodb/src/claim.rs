@@ -3,23 +3,25 @@
 //!
 //! The positions are in the checkpoint table, so they remain if an operator deletes the data table or restores it from
 //! a backup. A claim detects this by the data table's id: DynamoDB gives a new table a new id, even under the same
-//! name. The claim then replaces all lanes by a new set, called a *division*. The new lanes start at the old frontier.
-//! Their checkpoint gets a mark which says that the data from before that frontier is missing from the table.
+//! name. The claim then replaces all lanes by a new set, called a *division*. Their checkpoint says that the
+//! data is missing.
 
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::operation::transact_write_items::TransactWriteItemsError;
 use aws_sdk_dynamodb::types::{AttributeValue, Delete, TransactWriteItem};
 use driftless_core::conditional::{Claimed, StoredStream};
+use driftless_core::control::ControlStore;
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::Takeover;
 use driftless_core::model::{CheckpointEntry, Claim, LaneRecord, PipelineId, Position, Slice};
+use driftless_core::source::Fut;
 
 use crate::change::Change;
 use crate::connect::{Access, is_transient};
 use crate::fault::{Cause, cause, of_cause, of_reason};
 use crate::inspect;
 use crate::ledger::{
-    Own, SLOTS, Stream, n, s, {self},
+    Own, SLOTS, n, s, {self},
 };
 use crate::txn::{
     incomplete, {self},
@@ -32,100 +34,66 @@ pub async fn claim(
     access: &Access,
     claim: &Claim,
     takeover: &Takeover,
-    mut stored: Option<StoredStream<Own>>,
+    stored: Option<StoredStream<Own>>,
     table_id: String,
     holder: Option<String>,
 ) -> Result<Option<Claimed<DynamoLane>>> {
     let division = match &stored {
-        Some(stored) if !takeover.divides => stored.own.division.clone(),
+        Some(stored) if !takeover.resets => stored.own.division.clone(),
         // The name is random, so that no later division uses it again.
         _ => uuid::Uuid::new_v4().simple().to_string()[..12].to_owned(),
     };
     let mut actions = Vec::new();
-    if let Some(stored) = stored.as_mut().filter(|_| takeover.divides) {
-        inspect::reread_lanes(access, &claim.stream, stored).await?;
-        actions = divide(access, claim, stored, &division, &table_id)?;
+    if let Some(stored) = stored.as_ref().filter(|_| takeover.resets) {
+        actions = end_lanes(access, &claim.stream, stored, claim.seen_commit.is_some())?;
     }
     let version = stored.as_ref().map_or(0, |stored| stored.own.version) + 1;
-    let stream = Stream::after(claim, takeover, (access.table(), table_id), &division, version);
-    actions.push(main_record(access, claim, &stream)?);
+    let mut manifest = Change::of(ledger::key(claim.stream.as_str(), ledger::MAIN));
+    manifest.set(ledger::JSON, s(&takeover.record.manifest()));
+    manifest.set("TableId", s(&table_id));
+    manifest.set("Division", s(&division));
+    manifest.set("Version", n(version));
+    match version {
+        1 => manifest.require_absent(),
+        _ => manifest.require("Version", n(version - 1)),
+    }
+    actions.push(manifest.action(&access.options().checkpoints)?);
     actions.push(lane_record(access, claim, takeover, &division)?);
-    if !takeover.foreign {
+    if !takeover.record.foreign {
         actions.push(reserve(access, &claim.stream, holder.as_deref())?);
     }
     if !write(access, &claim.to_string(), actions).await? {
         return Ok(None);
     }
-    let (lane, base) = inspect::lane(access, &claim.stream, &division, claim.lane).await?;
-    let lane = lane.filter(|lane| lane.epoch == takeover.epoch);
+    let lane = inspect::lane(access, &claim.stream, &division, claim.lane).await?;
+    let lane = lane.filter(|lane| lane.epoch == takeover.lane.epoch);
     let lane = lane.ok_or_else(|| Error::fenced(format!("cannot {claim}: another process has claimed the lane")))?;
     if let Some(StoredStream { own, .. }) = stored {
         // Ignore a failure. Old records do no harm, because their names are never used again.
-        let old = if takeover.divides { &own.records[..] } else { &[] };
+        let old = if takeover.resets { &own.records[..] } else { &[] };
         remove(access, &claim.stream, own.leftovers.iter().chain(old)).await.unwrap_or_default();
     }
-    let record = lane.record(&base);
+    let record = lane.record();
     let positions = super::writer::Positions::of(&record, &lane);
-    Ok(Some(Claimed { record, positions, lane: DynamoLane::new(access, claim, &division, takeover.epoch) }))
-}
-
-/// Builds the action that writes the stream's main record. The action fails if another process wrote the record first.
-fn main_record(access: &Access, claim: &Claim, stream: &Stream) -> Result<TransactWriteItem> {
-    let mut record = Change::of(ledger::key(claim.stream.as_str(), ledger::MAIN));
-    for (name, value) in stream.item(claim.stream.as_str()) {
-        if name != ledger::STREAM && name != ledger::RECORD {
-            record.set(&name, value);
-        }
-    }
-    match stream.version {
-        1 => record.require_absent(),
-        version => record.require("Version", n(version - 1)),
-    }
-    record.action(&access.options().checkpoints)
+    Ok(Some(Claimed { record, positions, lane: DynamoLane::new(access, claim, &division, takeover.lane.epoch) }))
 }
 
 /// Builds the action that raises the epoch of the claimed lane, or creates the lane's record.
 fn lane_record(access: &Access, claim: &Claim, takeover: &Takeover, division: &str) -> Result<TransactWriteItem> {
     let mut lane = Change::of(ledger::key(claim.stream.as_str(), &ledger::lane(division, claim.lane)));
-    lane.set("Epoch", n(takeover.epoch));
-    match &takeover.lane {
-        None => {
-            lane.set("Number", n(0));
-            lane.require_absent();
-        }
-        Some(found) => {
-            lane.require("Epoch", n(found.epoch));
-            if claim.seen_commit.is_some() {
-                lane.require("Number", n(found.number));
-            }
+    lane.set("Epoch", n(takeover.lane.epoch));
+    if takeover.creates {
+        let start = takeover.lane.checkpoint.iter().map(|(name, at)| (name.clone(), Some(at.clone())));
+        lane.set("Ahead", ledger::ahead(&start.collect()));
+        lane.set("Number", n(0));
+        lane.require_absent();
+    } else {
+        lane.require("Epoch", n(takeover.lane.epoch - 1));
+        if let Some(number) = claim.seen_commit {
+            lane.require("Number", n(number));
         }
     }
     lane.action(&access.options().checkpoints)
-}
-
-/// Builds the actions that replace the lanes. The actions delete the current lanes, and save their frontier as the
-/// start of the new lanes. `next` names the new set of lanes (division). `table_id` is the id of the data table.
-fn divide(
-    access: &Access,
-    claim: &Claim,
-    stored: &StoredStream<Own>,
-    next: &str,
-    table_id: &str,
-) -> Result<Vec<TransactWriteItem>> {
-    let (ours, stream) = (&access.options().checkpoints, claim.stream.as_str());
-    let mut frontier = stored.record.frontier();
-    // If the stream has no positions yet, the new table lacks nothing.
-    if stored.own.is_other_table(table_id) && !frontier.is_empty() {
-        frontier.advance(&CheckpointEntry::Replaced.id(), &Position::End);
-    }
-    let mut actions = end_lanes(access, &claim.stream, stored, true)?;
-    for slot in 0..SLOTS {
-        let inside = ledger::slot(&frontier, slot);
-        if !inside.is_empty() {
-            actions.push(txn::put(ours, ledger::positions(stream, &ledger::base(next, slot), &inside))?);
-        }
-    }
-    Ok(actions)
 }
 
 /// Builds the actions that delete the records of all claimed lanes. Each action requires that the lane's epoch is
@@ -176,7 +144,7 @@ fn reserve(access: &Access, stream: &PipelineId, holder: Option<&str>) -> Result
 pub async fn note_table(access: &Access, stream: &PipelineId, id: &str) -> Result<()> {
     let mut record = Change::of(ledger::key(stream.as_str(), ledger::MAIN));
     record.set("TableId", s(id));
-    record.require("Table", s(access.table()));
+
     record.require("TableId", s(""));
     // If a condition does not hold, another claim has already recorded the id.
     let action = record.action(&access.options().checkpoints)?;
@@ -262,4 +230,50 @@ fn release(access: &Access, stream: &PipelineId) -> Result<TransactWriteItem> {
         .build()
         .map_err(|_| incomplete())?;
     Ok(TransactWriteItem::builder().delete(held).build())
+}
+
+impl ControlStore for Access {
+    fn load(&self) -> Fut<'_, Option<String>> {
+        Box::pin(async {
+            let (table, key) = (&self.options().checkpoints, ledger::key(ledger::CONTROL, self.table()));
+            let get = |client: Client| {
+                client.get_item().table_name(table).set_key(Some(key.clone())).consistent_read(true).send()
+            };
+            match self.try_send(get).await? {
+                Ok(answer) => answer.item.map(|item| ledger::text(&item, ledger::JSON)).transpose(),
+                Err(error) if cause(&error) == Cause::Missing => Ok(None),
+                Err(error) => Err(self.fault("read the control record", &error)),
+            }
+        })
+    }
+
+    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool> {
+        Box::pin(async move {
+            let mut record = Change::of(ledger::key(ledger::CONTROL, self.table()));
+            record.set(ledger::JSON, s(new));
+            match seen {
+                Some(seen) => record.require(ledger::JSON, s(seen)),
+                None => record.require_absent(),
+            }
+            crate::create::checkpoint_table(self).await?;
+            // With one token for all attempts, DynamoDB reports success if only an answer was lost.
+            let (action, token) = (record.action(&self.options().checkpoints)?, uuid::Uuid::new_v4().to_string());
+            let send = |client: Client| {
+                client.transact_write_items().client_request_token(&token).transact_items(action.clone()).send()
+            };
+            let attempt = || async {
+                match self.try_send(send).await? {
+                    Ok(_) => Ok(Some(true)),
+                    // The condition has failed, or else the table is busy.
+                    Err(error) if cause(&error) == Cause::Canceled => {
+                        Ok((self.load().await?.as_deref() != seen).then_some(false))
+                    }
+                    Err(error) => Err(self.fault("write the control record", &error)),
+                }
+            };
+            let written =
+                driftless_core::conditional::CONFLICTS.retry(attempt, |written| matches!(written, Ok(None))).await?;
+            written.ok_or_else(|| Error::transient("cannot write the control record: the checkpoint table stays busy"))
+        })
+    }
 }

@@ -214,24 +214,22 @@ impl Access {
         F: Future<Output = Answer<T, E>>,
     {
         let client = self.client().await?;
-        let mut backoff = Backoff::new(FIRST, LONGEST);
-        for left in (0..TRIES).rev() {
-            let asked = Instant::now();
-            let answer = request(client.clone()).await;
+        let attempt = move || {
+            let (asked, answer) = (Instant::now(), Box::pin(request(client.clone())));
+            async move { (asked, answer.await) }
+        };
+        let should_retry = |(asked, answer): &(Instant, Answer<T, E>)| {
             let failure = answer.as_ref().err().map(cause);
-            let should_give_up = self.should_give_up(asked, failure == Some(Cause::Unavailable));
-            if answer.is_ok() {
-                self.0.has_succeeded.get_or_init(|| ());
+            match failure {
+                None => {
+                    self.0.has_succeeded.get_or_init(|| ());
+                }
+                Some(Cause::Throttled) => self.0.reads.throttled(),
+                Some(_) => {}
             }
-            if left == 0 || should_give_up || !failure.is_some_and(is_transient) {
-                return Ok(answer);
-            }
-            if failure == Some(Cause::Throttled) {
-                self.0.reads.throttled();
-            }
-            backoff.wait().await;
-        }
-        Err(Error::bug("cannot send a request to DynamoDB: no attempt was made"))
+            !self.should_give_up(*asked, failure == Some(Cause::Unavailable)) && failure.is_some_and(is_transient)
+        };
+        Ok(Backoff::new(FIRST, LONGEST).tries(TRIES).retry(attempt, should_retry).await.1)
     }
 
     /// Whether to stop retrying a failed request because the service seems to be down. True if the service was already

@@ -198,16 +198,10 @@ async fn make(access: &Access, name: &str, shape: &Shape) -> Result<Described> {
 }
 
 async fn wait(access: &Access, name: &str) -> Result<Described> {
-    let (begun, mut backoff) = (Instant::now(), Backoff::new(POLL_PAUSES.0, POLL_PAUSES.1));
-    loop {
-        match describe(access, name).await? {
-            Some(found) if found.ready => return Ok(found),
-            _ if begun.elapsed() > READY_TIMEOUT => {
-                return Err(Error::transient(format!("cannot use table {name}: it is not ready after ten minutes")));
-            }
-            _ => backoff.wait().await,
-        }
-    }
+    let ready = || async { Result::Ok(describe(access, name).await?.filter(|found| found.ready)) };
+    let polls = Backoff::new(POLL_PAUSES.0, POLL_PAUSES.1).within(READY_TIMEOUT);
+    let late = || Error::transient(format!("cannot use table {name}: it is not ready after ten minutes"));
+    polls.retry(ready, |found| matches!(found, Ok(None))).await?.ok_or_else(late)
 }
 
 async fn enable_expiry(access: &Access, shape: &Shape) -> Result<()> {

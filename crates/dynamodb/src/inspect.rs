@@ -7,7 +7,7 @@
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::types::{Get, TransactGetItem};
 use driftless_core::backoff::jitter;
-use driftless_core::conditional::{Neighbours, StoredStream};
+use driftless_core::conditional::{CONFLICTS, Neighbours, StoredStream};
 use driftless_core::error::Result;
 use driftless_core::model::PipelineId;
 use tokio::time::sleep;
@@ -17,12 +17,9 @@ use crate::connect::Access;
 use crate::create;
 use crate::fault::{Cause, cause};
 use crate::ledger::{
-    Lane, Own, SLOTS, Slots, Stream, s, {self},
+    Lane, Own, SLOTS, Slots, s, {self},
 };
 use crate::txn::incomplete;
-
-/// LIMIT: how many times to retry reading a lane's records, if the read conflicts with a commit.
-const TRIES: u32 = 30;
 
 /// Reads everything that is stored about `stream`; `None` if there is nothing.
 pub async fn read(access: &Access, stream: &PipelineId) -> Result<Option<StoredStream<Own>>> {
@@ -53,62 +50,34 @@ pub async fn read(access: &Access, stream: &PipelineId) -> Result<Option<StoredS
     }
 }
 
-/// Reads the records of the lane `number` in one transaction. Returns the lane, or `None` if it has no record. Also
-/// returns the positions at which the lanes of `division` started.
-pub async fn lane(access: &Access, stream: &PipelineId, division: &str, number: u16) -> Result<(Option<Lane>, Slots)> {
+/// Reads the records of the lane `number` in one transaction. Returns the lane, or `None` if it has no record.
+pub async fn lane(access: &Access, stream: &PipelineId, division: &str, number: u16) -> Result<Option<Lane>> {
     let mut records = vec![ledger::lane(division, number), ledger::heartbeat(division, number)];
     records.extend((0..SLOTS).map(|slot| ledger::at(division, number, slot)));
-    records.extend((0..SLOTS).map(|slot| ledger::base(division, slot)));
+
     let get = |record: &String| {
         let get = Get::builder().table_name(&access.options().checkpoints);
         let get = get.set_key(Some(ledger::key(stream.as_str(), record))).build().map_err(|_| incomplete())?;
         Ok(TransactGetItem::builder().get(get).build())
     };
     let gets = records.iter().map(get).collect::<Result<Vec<_>>>()?;
-    let mut tries = TRIES;
-    let answer = loop {
-        let get_all = |client: Client| client.transact_get_items().set_transact_items(Some(gets.clone())).send();
-        match access.try_send(get_all).await? {
-            Ok(answer) => break answer,
-            // A commit is changing one of the items.
-            Err(error) if tries > 0 && cause(&error) == Cause::Canceled => {
-                tries -= 1;
-                sleep(jitter(std::time::Duration::from_millis(10))).await;
-            }
-            Err(error) => return Err(access.fault(&format!("read lane {number} of pipeline {stream}"), &error)),
-        }
-    };
+    let get_all = |client: Client| client.transact_get_items().set_transact_items(Some(gets.clone())).send();
+    // The read is canceled while a commit changes one of the items.
+    let answer = CONFLICTS.retry(
+        || access.try_send(get_all),
+        |answer| matches!(answer, Ok(Err(error)) if cause(error) == Cause::Canceled),
+    );
+    let answer =
+        answer.await?.map_err(|error| access.fault(&format!("read lane {number} of pipeline {stream}"), &error))?;
     let mut items = answer.responses.unwrap_or_default().into_iter().map(|part| part.item);
     let (found, heartbeat) = (items.next().flatten(), items.next().flatten());
-    let mut slots = || -> Result<Slots> {
-        let mut all = Slots::new();
-        for slot in 0..SLOTS {
-            if let Some(item) = items.next().flatten() {
-                all.insert(slot, ledger::read_positions(&item)?);
-            }
-        }
-        Ok(all)
-    };
-    let (at, base) = (slots()?, slots()?);
-    let Some(found) = found else { return Ok((None, base)) };
-    let mut lane = Lane { slots: at, ..Lane::read(&found)? };
-    lane.heartbeat = heartbeat.map(|heartbeat| Lane::read_heartbeat(&heartbeat)).transpose()?.unwrap_or_default();
-    Ok((Some(lane), base))
-}
-
-/// Rereads each lane in `stored` in a transaction, so that the lane's positions form a consistent snapshot.
-pub async fn reread_lanes(access: &Access, stream: &PipelineId, stored: &mut StoredStream<Own>) -> Result<()> {
-    for (number, held) in (0..).zip(&mut stored.record.lanes) {
-        match lane(access, stream, &stored.own.division, number).await? {
-            (Some(found), base) => *held = found.record(&base),
-            // No process has claimed the lane since the last division.
-            (None, base) if held.epoch == 0 => held.checkpoint = Lane::default().checkpoint(&base),
-            // The lane is gone, so `stored` keeps its old record. The claim's transaction compares that record and
-            // fails. Then the claim starts again.
-            (None, _) => {}
-        }
+    let Some(found) = found else { return Ok(None) };
+    let mut lane = Lane::read(&found)?;
+    for (slot, item) in items.enumerate().filter_map(|(slot, item)| Some((slot, item?))) {
+        lane.slots.insert(slot, ledger::read_positions(&item)?);
     }
-    Ok(())
+    lane.heartbeat = heartbeat.map(|heartbeat| Lane::read_heartbeat(&heartbeat)).transpose()?.unwrap_or_default();
+    Ok(Some(lane))
 }
 
 /// Finds the other streams that write to the same table as `stream`. [`Neighbours::proof`] names the stream that has
@@ -138,14 +107,14 @@ pub async fn neighbours(access: &Access, stream: &PipelineId) -> Result<Neighbou
             let text = |name| item.get(name).and_then(|text| text.as_s().ok()).map_or("", String::as_str);
             let name = text(ledger::STREAM);
             if name.starts_with('!') {
-                // The filter also finds the marker `UNFINISHED` of a table that is named `stream`.
+                // The filter also finds the marker `UNFINISHED` of a table that is named `manifest`.
                 if name == ledger::RESERVED && text(ledger::RECORD) == access.table() {
                     found.proof = Some(text("By").to_owned());
                 }
                 continue;
             }
-            let other = Stream::read(item)?;
-            if name != stream.as_str() && other.table == access.table() {
+            let other = ledger::manifest(item)?;
+            if name != stream.as_str() && other.target == access.table() {
                 found.streams.push((name.to_owned(), other.foreign));
             }
         }

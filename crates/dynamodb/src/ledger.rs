@@ -8,15 +8,14 @@
 //!
 //! | `Record` | what it holds |
 //! |---|---|
-//! | `stream` | owner, scope, the name of the present division, and how often this record was written |
-//! | `base/<division>/<slot>` | the frontier that the previous division had reached |
+//! | `manifest` | the manifest, the data table's id, the name of the present division, and how often it was written |
 //! | `lane/<division>/<lane>` | its epoch, the number of its last commit, and positions newer than those in its slots |
 //! | `beat/<division>/<lane>` | the heartbeat: an epoch and a count |
 //! | `at/<division>/<lane>/<slot>` | partition → position |
 //!
-//! Two kinds of items belong to no stream. They have a marker in `Stream`, and a table's name in `Record`.
+//! Three kinds of items belong to no stream. They have a marker in `Stream`, and a table's name in `Record`.
 //! [`UNFINISHED`] means that driftless has not fully created the table yet. [`RESERVED`] means that the pipeline named
-//! in `By` has reserved the table.
+//! in `By` has reserved the table. [`CONTROL`] has its control record.
 //!
 //! A commit is one transaction that writes the data, the changed positions and the lane's item. The transaction checks
 //! the epoch and the commit number in the lane's item, and raises the number. A claim raises the epoch. Each division
@@ -33,7 +32,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use aws_sdk_dynamodb::types::AttributeValue;
 use driftless_core::conditional::StoredStream;
 use driftless_core::error::{Error, Result};
-use driftless_core::ledger::{Takeover, refuse_other_format, slot_of};
+use driftless_core::ledger::{Takeover, slot_of};
+use driftless_core::model::document::damaged;
 use driftless_core::model::{Checkpoint, Claim, LaneRecord, Owner, PartitionId, PipelineRecord, Position, Scope};
 
 use crate::body::Attributes;
@@ -47,8 +47,12 @@ pub const RECORD: &str = "Record";
 pub const UNFINISHED: &str = "!made";
 /// The partition key of the item that marks a table as reserved by a pipeline. The item's sort key is the table's name.
 pub const RESERVED: &str = "!held";
-/// The sort key of a stream's main record.
-pub const MAIN: &str = "stream";
+/// The partition key of the item with a table's control record. The item's sort key is the table's name.
+pub const CONTROL: &str = "!control";
+/// The attribute that holds a manifest or a control record.
+pub const JSON: &str = "Json";
+/// The sort key of a stream's manifest.
+pub const MAIN: &str = "manifest";
 /// LIMIT: how many items (slots) share the positions of one lane. A commit always rewrites a whole slot, which is about
 /// 4 KB if there are 500 shards. Writing all slots takes 16 of a transaction's 100 actions.
 pub const SLOTS: usize = 16;
@@ -56,43 +60,7 @@ pub const SLOTS: usize = 16;
 /// LIMIT: how many positions a lane's own item may hold (about 2 KB) before a commit moves positions into slots.
 const AHEAD: usize = 16;
 
-/// The main record of a stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stream {
-    pub format: u32,
-    pub owner: String,
-    pub layout: String,
-    pub extent: String,
-    pub lanes: u16,
-    pub foreign: bool,
-    /// The name of the data table.
-    pub table: String,
-    /// The service's id of the data table. A new table of the same name has another id. Empty if the table did not
-    /// exist yet.
-    pub table_id: String,
-    /// The random name of the current generation of lanes (division).
-    pub division: String,
-    /// The highest epoch that any lane had in an earlier generation of lanes (division).
-    pub floor: u64,
-    /// How often this record was written.
-    pub version: u64,
-}
-
-impl Stream {
-    /// Builds the stream's main record that `claim` writes. `table` is the name and the id of the data table.
-    /// `division` names the set of lanes that the claimed lane belongs to. `version` is the record's new version.
-    pub fn after(claim: &Claim, takeover: &Takeover, table: (&str, String), division: &str, version: u64) -> Self {
-        let Scope { layout, extent, lanes } = claim.scope.clone();
-        let (owner, table, table_id) = (claim.owner.0.clone(), table.0.to_owned(), table.1);
-        let (format, foreign, floor) = (PipelineRecord::FORMAT, takeover.foreign, takeover.floor);
-        let division = division.to_owned();
-        Self { format, owner, layout, extent, lanes, foreign, table, table_id, division, floor, version }
-    }
-}
-
-/// A lane's positions, grouped by slot (the item that stores them). A missing slot means that the lane still uses the
-/// positions that it inherited from the previous generation of lanes. An empty slot means that the lane has no
-/// positions for the slot's partitions.
+/// A lane's positions, grouped by slot (the item that stores them).
 pub type Slots = BTreeMap<usize, Checkpoint>;
 
 /// Positions in the lane's own item, which override those in its slots. `None` means that the partition was forgotten.
@@ -119,11 +87,11 @@ pub struct PositionWrites {
 /// The part of a stream's records that only the DynamoDB backend needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Own {
-    /// See [`Stream::version`].
+    /// How often the manifest was written.
     pub version: u64,
-    /// See [`Stream::table_id`].
+    /// The service's id of the data table. A new table of the same name has another id. Empty if there was none yet.
     pub table_id: String,
-    /// The name of the current generation of lanes; see [`Stream::division`].
+    /// The random name of the current set of lanes.
     pub division: String,
     /// The sort keys of the current lanes' heartbeats and position slots. The lanes' own items are not included.
     pub records: Vec<String>,
@@ -152,11 +120,6 @@ pub fn heartbeat(division: &str, lane: u16) -> String {
 /// Returns the sort key of the item that holds part number `slot` of a lane's checkpoint.
 pub fn at(division: &str, lane: u16, slot: usize) -> String {
     format!("at/{division}/{lane}/{slot}")
-}
-
-/// Returns the sort key of the item that holds part number `slot` of the checkpoint at which new lanes start.
-pub fn base(division: &str, slot: usize) -> String {
-    format!("base/{division}/{slot}")
 }
 
 /// Returns the key of the item `record` of a stream.
@@ -209,51 +172,6 @@ pub fn ahead(ahead: &Ahead) -> AttributeValue {
     AttributeValue::M(ahead.iter().map(one).collect())
 }
 
-impl Stream {
-    /// Returns the item that holds the record.
-    pub fn item(&self, stream: &str) -> Attributes {
-        let mut item = key(stream, MAIN);
-        for (name, value) in [
-            ("Format", n(self.format)),
-            ("Owner", s(&self.owner)),
-            ("Layout", s(&self.layout)),
-            ("Extent", s(&self.extent)),
-            ("Lanes", n(self.lanes)),
-            ("Foreign", AttributeValue::Bool(self.foreign)),
-            ("Table", s(&self.table)),
-            ("TableId", s(&self.table_id)),
-            ("Division", s(&self.division)),
-            ("Floor", n(self.floor)),
-            ("Version", n(self.version)),
-        ] {
-            item.insert(name.to_owned(), value);
-        }
-        item
-    }
-
-    /// Reads the record from its item.
-    ///
-    /// # Errors
-    /// Config if the record has another format.
-    pub fn read(item: &Attributes) -> Result<Self> {
-        let format = number(item, "Format")?;
-        refuse_other_format(format)?;
-        Ok(Self {
-            format: u32::try_from(format).map_err(|_| broken())?,
-            owner: text(item, "Owner")?,
-            layout: text(item, "Layout")?,
-            extent: text(item, "Extent")?,
-            lanes: u16::try_from(number(item, "Lanes")?).map_err(|_| broken())?,
-            foreign: matches!(item.get("Foreign"), Some(AttributeValue::Bool(true))),
-            table: text(item, "Table")?,
-            table_id: text(item, "TableId").unwrap_or_default(),
-            division: text(item, "Division")?,
-            floor: number(item, "Floor")?,
-            version: number(item, "Version")?,
-        })
-    }
-}
-
 impl Lane {
     /// Decodes a lane's own item. Leaves `heartbeat` and `slots` empty, because other items hold them.
     pub fn read(item: &Attributes) -> Result<Self> {
@@ -266,15 +184,10 @@ impl Lane {
         Ok((number(item, "Epoch")?, number(item, "Count")?))
     }
 
-    /// Returns the lane's checkpoint. The sink has every change up to that checkpoint. `base` holds the positions at
-    /// which the lane started.
-    pub fn checkpoint(&self, base: &Slots) -> Checkpoint {
+    /// Returns the lane's checkpoint. The sink has every change up to that checkpoint.
+    pub fn checkpoint(&self) -> Checkpoint {
         let mut all = Checkpoint::default();
-        for slot in 0..SLOTS {
-            if let Some(inside) = self.slots.get(&slot).or_else(|| base.get(&slot)) {
-                all.merge(inside);
-            }
-        }
+        self.slots.values().for_each(|inside| all.merge(inside));
         all.retain(|partition| !self.ahead.contains_key(partition));
         for (partition, at) in &self.ahead {
             if let Some(at) = at {
@@ -285,9 +198,9 @@ impl Lane {
     }
 
     /// Returns the lane's record in the form that all sinks share.
-    pub fn record(&self, base: &Slots) -> LaneRecord {
+    pub fn record(&self) -> LaneRecord {
         let heartbeat = if self.heartbeat.0 == self.epoch { self.heartbeat.1 } else { 0 };
-        LaneRecord { epoch: self.epoch, number: self.number, heartbeat, checkpoint: self.checkpoint(base) }
+        LaneRecord { epoch: self.epoch, number: self.number, heartbeat, checkpoint: self.checkpoint() }
     }
 }
 
@@ -295,14 +208,14 @@ impl Lane {
 pub fn read(items: &[Attributes]) -> Result<Option<StoredStream<Own>>> {
     let named = items.iter().map(|item| Ok((text(item, RECORD)?, item))).collect::<Result<Vec<_>>>()?;
     let Some((_, main)) = named.iter().find(|(record, _)| record == MAIN) else { return Ok(None) };
-    let Stream { format, owner, layout, extent, lanes, foreign, table, table_id, division, floor, version } =
-        Stream::read(main)?;
+    let mut found = manifest(main)?;
+    let (version, table_id, division) = (number(main, "Version")?, text(main, "TableId")?, text(main, "Division")?);
     let mut own = Own { version, table_id, division, records: Vec::new(), leftovers: Vec::new() };
-    let (mut base, mut claimed) = (Slots::new(), BTreeMap::<u16, Lane>::new());
+    let mut claimed = BTreeMap::<u16, Lane>::new();
     for (record, item) in named {
         let parts: Vec<&str> = record.split('/').collect();
-        let slot = |text: &str| text.parse().ok().filter(|slot| *slot < SLOTS).ok_or_else(broken);
-        let number = |text: &str| text.parse::<u16>().map_err(|_| broken());
+        let slot = |text: &str| text.parse().ok().filter(|slot| *slot < SLOTS).ok_or_else(damaged);
+        let number = |text: &str| text.parse::<u16>().map_err(|_| damaged());
         match parts[..] {
             [MAIN] => continue,
             [_, division, ..] if division != own.division => {
@@ -314,7 +227,7 @@ pub fn read(items: &[Attributes]) -> Result<Option<StoredStream<Own>>> {
                 *lane = Lane { slots: std::mem::take(&mut lane.slots), heartbeat: lane.heartbeat, ..Lane::read(item)? };
                 continue;
             }
-            ["base", _, at] => drop(base.insert(slot(at)?, read_positions(item)?)),
+
             ["beat", _, lane] => claimed.entry(number(lane)?).or_default().heartbeat = Lane::read_heartbeat(item)?,
             ["at", _, lane, at] => {
                 claimed.entry(number(lane)?).or_default().slots.insert(slot(at)?, read_positions(item)?);
@@ -324,21 +237,23 @@ pub fn read(items: &[Attributes]) -> Result<Option<StoredStream<Own>>> {
         }
         own.records.push(record);
     }
-    // An unclaimed lane is at the frontier of the previous division. A lane whose own item is missing counts as
-    // unclaimed, too: another process has just begun a new division, or removed the stream.
-    let unclaimed = LaneRecord { checkpoint: Lane::default().checkpoint(&base), ..LaneRecord::default() };
-    let lane = |lane: u16| claimed.get(&lane).filter(|lane| lane.epoch > 0).map(|lane| lane.record(&base));
-    let found = (0..lanes).map(|number| lane(number).unwrap_or_else(|| unclaimed.clone())).collect();
-    let (owner, scope) = (Owner(owner), Scope { layout, extent, lanes });
-    let record = PipelineRecord { format, owner, scope, foreign, lanes: found };
-    Ok(Some(StoredStream { record, target: table, floor, own }))
+    // A lane whose own item is missing counts as unclaimed: another process has just reset or removed the lanes.
+    for (number, lane) in claimed.into_iter().filter(|(_, lane)| lane.epoch > 0) {
+        *found.lane_mut(number)? = lane.record();
+    }
+    Ok(Some(StoredStream { record: found, own }))
+}
+
+/// Decodes the item of a manifest.
+pub fn manifest(item: &Attributes) -> Result<PipelineRecord> {
+    PipelineRecord::from_manifest(text(item, JSON)?.as_bytes())
 }
 
 /// Reads the positions in the item of a slot.
 pub fn read_positions(item: &Attributes) -> Result<Checkpoint> {
-    let Some(AttributeValue::M(all)) = item.get("Positions") else { return Err(broken()) };
+    let Some(AttributeValue::M(all)) = item.get("Positions") else { return Err(damaged()) };
     let one = |(partition, at): (&String, &AttributeValue)| {
-        let at = at.as_s().map_err(|_| broken())?.parse()?;
+        let at = at.as_s().map_err(|_| damaged())?.parse()?;
         Ok((PartitionId::new(partition.as_str()), at))
     };
     all.iter().map(one).collect()
@@ -350,11 +265,11 @@ fn read_ahead(item: &Attributes) -> Result<Ahead> {
         let at = match at {
             AttributeValue::Null(_) => None,
             AttributeValue::S(at) => Some(at.parse()?),
-            _ => return Err(broken()),
+            _ => return Err(damaged()),
         };
         Ok((PartitionId::new(partition.as_str()), at))
     };
-    all.as_m().map_err(|_| broken())?.iter().map(one).collect()
+    all.as_m().map_err(|_| damaged())?.iter().map(one).collect()
 }
 
 /// Encodes a number as an attribute's value.
@@ -368,35 +283,22 @@ pub fn s(text: &str) -> AttributeValue {
 }
 
 fn number(item: &Attributes, name: &str) -> Result<u64> {
-    item.get(name).and_then(|value| value.as_n().ok()).and_then(|text| text.parse().ok()).ok_or_else(broken)
+    item.get(name).and_then(|value| value.as_n().ok()).and_then(|text| text.parse().ok()).ok_or_else(damaged)
 }
 
-fn text(item: &Attributes, name: &str) -> Result<String> {
-    item.get(name).and_then(|value| value.as_s().ok()).cloned().ok_or_else(broken)
-}
-
-fn broken() -> Error {
-    Error::corrupt("cannot read the checkpoint table: a record is damaged, or another program has changed it")
+pub fn text(item: &Attributes, name: &str) -> Result<String> {
+    item.get(name).and_then(|value| value.as_s().ok()).cloned().ok_or_else(damaged)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn stream() -> Stream {
-        Stream {
-            format: 1,
-            owner: "test".into(),
-            layout: "teleport dynamodb dynamodb".into(),
-            extent: String::new(),
-            lanes: 2,
-            foreign: true,
-            table: "teleport".into(),
-            table_id: "one".into(),
-            division: "d2".into(),
-            floor: 3,
-            version: 9,
-        }
+    fn main_item() -> Attributes {
+        let scope = driftless_core::model::Scope { layout: "l".into(), extent: String::new(), lanes: 2, history: None };
+        let new = PipelineRecord::new(driftless_core::model::Owner("test".into()), scope);
+        let manifest = s(&PipelineRecord { start: reached("3"), ..new }.manifest());
+        item(MAIN, &[(JSON, manifest), ("Version", n(9)), ("TableId", s("one")), ("Division", s("d2"))])
     }
 
     fn reached(text: &str) -> Checkpoint {
@@ -413,36 +315,22 @@ mod tests {
     fn stream_record_is_restored_from_its_items() {
         let in_slot = slot_of(&PartitionId::new("p"), SLOTS);
         let items = [
-            stream().item("s"),
-            positions("s", &base("d2", in_slot), &reached("3")),
+            main_item(),
             item(&lane("d2", 0), &[("Epoch", n(5)), ("Number", n(7))]),
             item(&lane("d1", 0), &[("Epoch", n(2)), ("Number", n(2))]),
             item(&heartbeat("d2", 0), &[("Epoch", n(5)), ("Count", n(4))]),
             positions("s", &at("d2", 0, in_slot), &reached("9")),
             positions("s", &at("d1", 1, in_slot), &reached("99")),
         ];
-        assert_eq!(Stream::read(&items[0]).unwrap(), stream());
-        let StoredStream { record, target, floor, own } = read(&items).unwrap().unwrap();
-        assert_eq!((&target[..], floor, own.version, &own.division[..]), ("teleport", 3, 9, "d2"));
+
+        let StoredStream { record, own } = read(&items).unwrap().unwrap();
+        assert_eq!((own.version, &own.division[..]), (9, "d2"));
         assert_eq!(own.leftovers, ["lane/d1/0", &format!("at/d1/1/{in_slot}")]);
-        assert_eq!(own.records, [format!("base/d2/{in_slot}"), "beat/d2/0".into(), format!("at/d2/0/{in_slot}")]);
+        assert_eq!(own.records, ["beat/d2/0".into(), format!("at/d2/0/{in_slot}")]);
         assert_eq!(record.lanes[0], LaneRecord { epoch: 5, number: 7, heartbeat: 4, checkpoint: reached("9") });
         assert_eq!(record.lanes[1], LaneRecord { checkpoint: reached("3"), ..LaneRecord::default() });
         assert_eq!(record.frontier(), reached("3"));
         assert!(read(&items[1..]).unwrap().is_none());
-    }
-
-    #[test]
-    fn empty_slot_overrides_the_base_checkpoint() {
-        let base = Slots::from([(slot_of(&PartitionId::new("p"), SLOTS), reached("3"))]);
-        let mut lane = Lane::default();
-        assert_eq!(lane.checkpoint(&base), reached("3"));
-        lane.slots.insert(slot_of(&PartitionId::new("p"), SLOTS), Checkpoint::default());
-        assert_eq!(
-            lane.checkpoint(&base),
-            Checkpoint::default(),
-            "a forgotten partition must not return from the base checkpoint"
-        );
     }
 
     /// Reads the lane back after each commit, whichever items hold its positions.
@@ -450,8 +338,7 @@ mod tests {
     fn checkpoint_is_restored_after_commits_of_any_size() {
         let name = |n: usize| PartitionId::new(format!("p{n}"));
         let (mut lane, mut names, mut checkpoint) = (Lane::default(), BTreeSet::new(), Checkpoint::default());
-        let base = Slots::from([(slot_of(&name(0), SLOTS), [(name(0), Position::at("0"))].into_iter().collect())]);
-        checkpoint.merge(&base[&slot_of(&name(0), SLOTS)]);
+
         let (mut most, mut slots) = (0, 0);
         for step in 0..300_usize {
             // At first many partitions move, as they do at a pin, later only a few. Some are forgotten in between.
@@ -472,7 +359,7 @@ mod tests {
             for (number, inside) in writes.slots {
                 lane.slots.insert(number, read_positions(&positions("s", "r", &inside)).unwrap());
             }
-            assert_eq!(lane.checkpoint(&base), checkpoint, "after {step}");
+            assert_eq!(lane.checkpoint(), checkpoint, "after {step}");
             assert_eq!(lane.ahead.keys().cloned().collect::<BTreeSet<_>>(), names);
             most = most.max(names.len());
         }
@@ -482,9 +369,9 @@ mod tests {
 
     #[test]
     fn broken_and_newer_records_are_refused() {
-        let newer = item(MAIN, &[("Format", n(99))]);
+        let newer = item(MAIN, &[(JSON, s(r#"{"format":99}"#))]);
         assert!(read(&[newer]).err().unwrap().to_string().contains("format 99"));
-        for broken in [item(MAIN, &[]), item(MAIN, &[("Format", s("1"))]), Attributes::new()] {
+        for broken in [item(MAIN, &[]), item(MAIN, &[(JSON, n(1))]), Attributes::new()] {
             assert!(read(&[broken]).is_err());
         }
     }

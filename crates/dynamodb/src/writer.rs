@@ -211,18 +211,18 @@ impl DynamoLane {
     ) -> Result<Answer> {
         let client = self.access.client().await?;
         let token = uuid::Uuid::new_v4().to_string();
-        let mut backoff = Backoff::new(FIRST, LONGEST);
-        for left in (0..TRIES).rev() {
+        // The inner error is worth a retry.
+        let attempt = || async {
             self.access.writes().wait().await;
             let request = client.transact_write_items().client_request_token(&token);
             let Err(error) = request.set_transact_items(Some(actions.clone())).send().await else {
                 self.access.writes().consumed(0.0);
-                return Ok(Answer::Applied);
+                return Ok(Ok(Answer::Applied));
             };
             let found = match error.as_service_error() {
                 Some(TransactWriteItemsError::TransactionCanceledException(canceled)) => {
                     match self.judge(canceled.cancellation_reasons(), name).await? {
-                        Verdict::Refused(answer) => return Ok(answer),
+                        Verdict::Refused(answer) => return Ok(Ok(answer)),
                         Verdict::Retry(cause) => cause,
                     }
                 }
@@ -241,14 +241,11 @@ impl DynamoLane {
             if !is_transient(found) && found != Cause::Canceled {
                 return Err(self.access.fault(ATTEMPT, &error));
             }
-            if left == 0 {
-                // If the transaction was canceled, `found` is the reason, which says more than `error`.
-                let of_found = || of_cause(&self.access.at(ATTEMPT), found);
-                return Err(if found == cause(&error) { self.access.fault(ATTEMPT, &error) } else { of_found() });
-            }
-            backoff.wait().await;
-        }
-        Err(Error::bug(format!("cannot {ATTEMPT}: no attempt was made")))
+            // If the transaction was canceled, `found` is the reason, which says more than `error`.
+            let of_found = || of_cause(&self.access.at(ATTEMPT), found);
+            Ok(Err(if found == cause(&error) { self.access.fault(ATTEMPT, &error) } else { of_found() }))
+        };
+        Backoff::new(FIRST, LONGEST).tries(TRIES).retry(attempt, |outcome| matches!(outcome, Ok(Err(_)))).await?
     }
 
     /// Decides what to do about a canceled transaction, by its `reasons`.

@@ -95,7 +95,10 @@ impl<'a> ClaimedLanes<'a> {
     ) -> Result<(ClaimedLanes<'a>, Vec<Checkpoint>)> {
         let foreign = is_foreign(pipeline, record.as_ref()).await?;
         let settings = &pipeline.settings;
-        let scope = Scope { lanes: pipeline.lanes(record.as_ref()), ..settings.scope.clone() };
+        let scope = Scope {
+            lanes: pipeline.unless_stopped(Box::pin(preflight::lanes(pipeline, record.as_ref()))).await?,
+            ..settings.scope.clone()
+        };
         let (signals, periods) = (Signals::new(pipeline.stop.clone()), pipeline.settings.timing.periods);
         let pool = Pool::for_memory(settings.memory);
         let (mut claimed, is_shared) = (Vec::new(), foreign || settings.mode == Mode::Overlay);

@@ -118,16 +118,6 @@ impl Pipeline {
         demotion.demote(resumes).await
     }
 
-    /// Returns the number of lanes to claim. That is the configured number, unless the stream must keep the number in
-    /// `record` (invariant 3 in `ARCHITECTURE.md`). A takeover from another owner keeps the recorded number, because
-    /// that owner may still be writing.
-    pub(crate) fn lanes(&self, record: Option<&PipelineRecord>) -> u16 {
-        let Settings { scope, owner, permissions, .. } = &self.settings;
-        let Some(record) = record else { return scope.lanes };
-        let may_move = permissions.takeover && record.owner != *owner;
-        if may_move || !plan::may_change_lane_count(&record.checkpoints()) { record.scope.lanes } else { scope.lanes }
-    }
-
     /// Returns whether the pipeline was told to stop.
     pub(crate) fn is_stopping(&self) -> bool {
         self.stop.is_cancelled()

@@ -95,14 +95,6 @@ pub fn plan(lanes: &[Checkpoint], extent: &str, lost: bool, foreign: bool) -> Pl
     }
 }
 
-/// Returns whether the number of lanes may change. It may if all lanes are at the same position, or if the sink has not
-/// been consistent yet. The reason: new lanes start at the slowest old lane's position, and replay what faster lanes
-/// have written. Rows then briefly return to older values, which a consistent sink must never show.
-pub fn may_change_lane_count(lanes: &[Checkpoint]) -> bool {
-    let drained = lanes.windows(2).all(|pair| pair[0].tail() == pair[1].tail());
-    drained || !was_consistent(lanes)
-}
-
 /// Returns whether the sink has already been consistent in the current generation. From then on, the sink equals a
 /// state of the source at every checkpoint.
 pub fn was_consistent(lanes: &[Checkpoint]) -> bool {
@@ -139,11 +131,12 @@ fn marks(lanes: &[Checkpoint]) -> impl Iterator<Item = (CheckpointEntry<'_>, &Po
 
 /// Returns whether the checkpoint shows that a copy was started. If so, the sink may hold rows that the source no
 /// longer has.
-fn has_data(checkpoint: &Checkpoint) -> bool {
+pub(crate) fn has_data(checkpoint: &Checkpoint) -> bool {
     checkpoint.marks().any(|(mark, position)| match (mark, mark.walk()) {
         // A copy without a pin may have started in a destination that already held rows.
         (_, Some(WalkId::Clone(_))) => true,
-        (_, Some(WalkId::Snapshot(_))) | (CheckpointEntry::Loaded | CheckpointEntry::Replaced, _) => {
+        (_, Some(WalkId::Snapshot(_)))
+        | (CheckpointEntry::Loaded | CheckpointEntry::Replaced | CheckpointEntry::Reset, _) => {
             *position != Position::Start
         }
         _ => false,
@@ -179,17 +172,9 @@ mod tests {
     }
 
     #[test]
-    fn lane_count_of_a_consistent_sink_changes_only_when_drained() {
-        let at = |position: &str, more: &[(&str, Position)]| {
-            let mut lane = scoped(&[("!snapshot/1", Position::End), ("p", Position::at(position))]);
-            lane.merge(&self::lane(more));
-            lane
-        };
-        let settled = [("!settled/1", Position::End)];
-        assert!(may_change_lane_count(&[at("2", &settled), at("2", &settled)]), "all lanes were drained");
-        assert!(!may_change_lane_count(&[at("2", &settled), at("1", &settled)]));
-        assert!(may_change_lane_count(&[at("2", &settled), at("1", &[])]), "the replica was never consistent");
-        assert!(may_change_lane_count(&[at("2", &settled)]) && may_change_lane_count(&[]));
+    fn lanes_that_were_reset_resync() {
+        let reset = lane(&[("!snapshot/1", Position::Start), ("!reset", Position::End)]);
+        assert_eq!(plan(&[reset], "other", false, false), Plan::Pin { generation: 2, resync: true });
     }
 
     #[test]

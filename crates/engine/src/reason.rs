@@ -70,6 +70,6 @@ pub enum Reason {
     Ended(String),
     /// A request for the head ended with this error.
     SourceFailed(String),
-    /// The destination was promoted at this time, in RFC 3339.
-    Promoted(String),
+    /// The destination was promoted at this time.
+    Promoted(jiff::Timestamp),
 }

@@ -231,6 +231,14 @@ pub fn standing_by(stream: &str, owner: &str, takeover: Duration) {
     );
 }
 
+/// Reports that the configuration has another number of lanes, and the `obstacle` to changing it now.
+pub fn lane_count(stream: &str, from: u16, to: u16, obstacle: Option<&Error>) {
+    match obstacle {
+        None => tracing::warn!(pipeline = stream, from, to, "`lanes` has changed; resyncing the replica"),
+        Some(error) => tracing::warn!(pipeline = stream, from, to, %error, "keeping the old `lanes` for now"),
+    }
+}
+
 /// Reports that this process has claimed the stream.
 pub fn claimed(stream: &str, epoch: u64) {
     tracing::info!(pipeline = stream, epoch, "claimed the pipeline");

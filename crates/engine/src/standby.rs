@@ -48,11 +48,11 @@ mod tests {
 
     fn record(owner: &str, number: u64) -> PipelineRecord {
         PipelineRecord {
-            format: PipelineRecord::FORMAT,
-            owner: Owner(owner.into()),
-            scope: Scope { layout: String::new(), extent: String::new(), lanes: 1 },
-            foreign: false,
             lanes: vec![LaneRecord { number, ..LaneRecord::default() }],
+            ..PipelineRecord::new(
+                Owner(owner.into()),
+                Scope { layout: String::new(), extent: String::new(), lanes: 1, history: None },
+            )
         }
     }
 

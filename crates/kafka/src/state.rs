@@ -9,11 +9,10 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use driftless_core::error::{Error, Result};
-use driftless_core::ledger::refuse_other_format;
+use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{
     Checkpoint, CheckpointEntry, LaneRecord, Micros, Owner, PartitionId, PipelineId, PipelineRecord, Position, Scope,
-    Table, WalkId,
+    Table, WalkId, document,
 };
 use serde::{Deserialize, Serialize};
 
@@ -55,8 +54,6 @@ impl LogPosition {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct State {
-    /// Version of this format.
-    pub(crate) format: u32,
     /// The identity of the topic, which the first claim chooses.
     pub(crate) identity: String,
     /// A random id that the capture replaces when the topic has lost records. A new id makes all appliers resync.
@@ -79,50 +76,36 @@ pub(crate) struct State {
     /// The newest heartbeat of each Teleport auth server: maps the row's key to the row's body, in base64.
     pub(crate) heartbeats: BTreeMap<String, String>,
     /// The stream that writes the topic; `None` after `forget`.
-    pub(crate) stream: Option<Stream>,
+    pub(crate) stream: Option<TopicOwner>,
 }
 
 /// The record of the stream that writes a topic. Such a stream has exactly one lane.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Stream {
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct TopicOwner {
     pub(crate) name: String,
-    pub(crate) owner: String,
-    pub(crate) layout: String,
-    pub(crate) extent: String,
-    pub(crate) foreign: bool,
-    pub(crate) epoch: u64,
-    pub(crate) number: u64,
-    pub(crate) checkpoint: BTreeMap<String, String>,
+    pub(crate) manifest: PipelineRecord,
+    pub(crate) lane: LaneRecord,
 }
 
 impl State {
     /// Decodes the value of the record [`STATE`].
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self> {
-        let state: Self = serde_json::from_slice(bytes).map_err(|_| broken())?;
-        refuse_other_format(state.format)?;
+        let state: Self =
+            document::decode(bytes).map_err(|error| if error.fault() == Fault::Corrupt { broken() } else { error })?;
         if state.ends.is_empty() || state.ends.len() != state.starts.len() { Err(broken()) } else { Ok(state) }
     }
 
     /// Returns the record of `stream`; `None` if `stream` does not write this topic.
-    pub(crate) fn record(&self, stream: &PipelineId) -> Result<Option<PipelineRecord>> {
-        let Some(own) = self.stream.as_ref().filter(|own| own.name == stream.as_str()) else { return Ok(None) };
-        let positions = own.checkpoint.iter().map(|(name, at)| Ok((PartitionId::new(name.as_str()), at.parse()?)));
-        let checkpoint = positions.collect::<Result<_>>()?;
-        Ok(Some(PipelineRecord {
-            format: self.format,
-            owner: Owner(own.owner.clone()),
-            scope: Scope { layout: own.layout.clone(), extent: own.extent.clone(), lanes: 1 },
-            foreign: own.foreign,
-            lanes: vec![LaneRecord { epoch: own.epoch, number: own.number, heartbeat: 0, checkpoint }],
-        }))
+    pub(crate) fn record(&self, stream: &PipelineId) -> Option<PipelineRecord> {
+        let own = self.stream.as_ref().filter(|own| own.name == stream.as_str())?;
+        Some(PipelineRecord { lanes: vec![own.lane.clone()], ..own.manifest.clone() })
     }
 
     /// Records the stream's last commit.
     pub(crate) fn advance(&mut self, number: u64, checkpoint: &Checkpoint) {
-        let Some(stream) = &mut self.stream else { return };
-        stream.number = number;
-        stream.checkpoint = checkpoint.iter().map(|(name, at)| (name.to_string(), at.to_string())).collect();
+        if let Some(TopicOwner { lane, .. }) = &mut self.stream {
+            (lane.number, lane.checkpoint) = (number, checkpoint.clone());
+        }
         let has = |is_match: fn(CheckpointEntry<'_>) -> bool| {
             checkpoint.marks().any(|(mark, at)| is_match(mark) && *at == Position::End)
         };
@@ -190,7 +173,7 @@ mod tests {
     #[test]
     fn a_topic_is_whole_only_while_the_capture_is_consistent() {
         let is_whole = |marks: &[CheckpointEntry<'_>]| {
-            let mut state = State { stream: Some(Stream::default()), is_whole: true, ..State::default() };
+            let mut state = State { is_whole: true, ..State::default() };
             state.advance(1, &marks.iter().map(|mark| (mark.id(), Position::End)).collect());
             state.is_whole
         };

@@ -56,6 +56,7 @@ pub(crate) fn sink(settings: &Options, pipeline: &PipelineOptions<'_>) -> Result
         followed,
         inspector: Arc::<Server>::clone(&server),
         database: Some(server),
+        control: Some(Arc::<PgSink>::clone(&sink)),
         ..SinkEndpoint::new(place, sink, store)
     })
 }

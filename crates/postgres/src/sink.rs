@@ -13,12 +13,13 @@ pub mod heartbeat;
 pub mod indexes;
 pub mod ledger;
 mod names;
-pub mod ownership;
+
 pub mod preflight;
 pub mod teleport;
 
 use std::sync::Arc;
 
+use driftless_core::control::ControlStore;
 use driftless_core::error::Result;
 use driftless_core::model::{Claim, Finding, LaneRecord, PipelineId, PipelineRecord, Table};
 use driftless_core::sink::{Limits, Sink, Writer};
@@ -115,5 +116,18 @@ impl Sink for PgSink {
 
     fn forget<'a>(&'a self, stream: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
         Box::pin(forget::forget(&self.destination, stream, seen))
+    }
+}
+
+impl ControlStore for PgSink {
+    fn load(&self) -> Fut<'_, Option<String>> {
+        self.watched("the destination's records", async move {
+            let session = self.spare.borrow(Session::open(&self.destination), |session| &session.client).await?;
+            ledger::load_control(&session.client).await.inspect(|_| session.give_back())
+        })
+    }
+
+    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool> {
+        self.watched("the destination's records", claim::swap_control(&self.destination, seen, new))
     }
 }

@@ -23,7 +23,12 @@ pub(crate) fn source(options: &Options) -> Result<SourceEndpoint> {
 pub(crate) fn sink(options: &Options) -> Result<SinkEndpoint> {
     let store = Arc::new(SqliteStore::open(options, Role::Sink)?);
     let inspector = Arc::new(SqliteSide { options: options.clone(), role: Role::Sink });
-    Ok(SinkEndpoint { inspector, ..SinkEndpoint::new(place(options), Arc::new(SqliteSink::open(options)?), store) })
+    let sink = Arc::new(SqliteSink::open(options)?);
+    Ok(SinkEndpoint {
+        inspector,
+        control: Some(Arc::<SqliteSink>::clone(&sink)),
+        ..SinkEndpoint::new(place(options), sink, store)
+    })
 }
 
 fn place(options: &Options) -> String {

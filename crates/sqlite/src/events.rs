@@ -36,7 +36,7 @@ pub fn log_state(view: &View<'_>, cursor: &LogPosition, now: i128) -> Result<Log
     let is_true = |sql| view.connection.prepare_cached(sql)?.query_row([], |row| row.get::<_, bool>(0));
     let is_written_by_us = || {
         Ok(is_true("select exists (select 1 from sqlite_master where name = 'driftless_lane')")?
-            && is_true("select exists (select 1 from driftless_lane where stream not like '!%')")?)
+            && is_true("select exists (select 1 from driftless_lane)")?)
     };
     let counts = !view.inside.is_wal() && !is_written_by_us().map_err(|error| fault(ATTEMPT, error))?;
     let next = event(view, "select id, created from events where id > ?1 order by id limit 1", [signed(cursor.id)?])?;

@@ -29,19 +29,14 @@ create table if not exists events (
 create index if not exists events_created on events (created);
 "#;
 
-/// Our own tables: `driftless_lane` has one row per lane, `driftless_checkpoint` has one row per lane and partition.
+/// Our own tables, with one row per pipeline, per lane, and per lane and partition.
 const OURS: &str = "
+create table if not exists driftless_pipeline (name text primary key, manifest text not null) without rowid;
 create table if not exists driftless_lane (
-  stream text not null,
-  lane integer not null,
-  format integer not null,
-  owner text not null,
-  layout text not null,
-  extent text not null,
-  lanes integer not null,
-  is_foreign integer not null,
-  epoch integer not null,
-  number integer not null,
+    stream text not null,
+    lane integer not null,
+    epoch integer not null,
+    number integer not null,
   primary key (stream, lane)
 ) without rowid;
 create table if not exists driftless_checkpoint (
@@ -56,9 +51,7 @@ create table if not exists driftless_checkpoint (
 /// Creates all missing tables, columns and indexes. Returns true if table `kv` was missing. Runs inside the caller's
 /// transaction.
 pub fn create(connection: &Connection) -> rusqlite::Result<bool> {
-    let missing =
-        connection
-            .query_row("select not exists (select 1 from sqlite_master where name = 'kv')", [], |row| row.get(0))?;
+    let missing = !has_table(connection, "kv")?;
     connection.execute_batch(TELEPORT)?;
     for (table, column) in [("kv", "revision"), ("events", "kv_revision")] {
         let there: bool = connection.query_row(
@@ -78,17 +71,26 @@ pub fn create(connection: &Connection) -> rusqlite::Result<bool> {
 /// Removes our records of a stream, and our tables if no other stream has a record. Runs inside the caller's
 /// transaction.
 pub fn forget(connection: &Connection, stream: &str) -> rusqlite::Result<()> {
+    delete_lanes(connection, stream)?;
+    connection.execute("delete from driftless_pipeline where name = ?1", [stream])?;
+    if connection.query_row("select exists (select 1 from driftless_pipeline)", [], |row| row.get(0))? {
+        return Ok(());
+    }
+    connection
+        .execute_batch("drop table driftless_checkpoint; drop table driftless_lane; drop table driftless_pipeline")
+}
+
+/// Deletes the records of all lanes of a stream.
+pub fn delete_lanes(connection: &Connection, stream: &str) -> rusqlite::Result<()> {
     connection.execute("delete from driftless_checkpoint where stream = ?1", [stream])?;
-    connection.execute("delete from driftless_lane where stream = ?1", [stream])?;
-    let left: bool = connection.query_row("select exists (select 1 from driftless_lane)", [], |row| row.get(0))?;
-    if left { Ok(()) } else { connection.execute_batch("drop table driftless_checkpoint; drop table driftless_lane") }
+    connection.execute("delete from driftless_lane where stream = ?1", [stream]).map(drop)
 }
 
 pub fn has_ours(connection: &Connection) -> rusqlite::Result<bool> {
-    let tables: i64 = connection.query_row(
-        "select count(*) from sqlite_schema where type = 'table' and name in ('driftless_lane', 'driftless_checkpoint')",
-        [],
-        |row| row.get(0),
-    )?;
-    Ok(tables == 2)
+    has_table(connection, "driftless_pipeline")
+}
+
+pub fn has_table(connection: &Connection, name: &str) -> rusqlite::Result<bool> {
+    let sql = "select exists (select 1 from sqlite_schema where type = 'table' and name = ?1)";
+    connection.prepare_cached(sql)?.query_row([name], |row| row.get(0))
 }

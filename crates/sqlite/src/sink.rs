@@ -15,12 +15,13 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
+use driftless_core::control::ControlStore;
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::refuse_if_claimed;
 use driftless_core::model::{Claim, Finding, LaneRecord, PipelineId, PipelineRecord, Table};
 use driftless_core::sink::{Limits, Sink, Writer};
 use driftless_core::source::Fut;
-use rusqlite::{Connection, TransactionBehavior};
+use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 
 use crate::fault::fault;
 use crate::open::{connect, locate, locate_early};
@@ -95,6 +96,44 @@ impl Sink for SqliteSink {
         let (options, stream, seen) = (Arc::clone(&self.options), stream.clone(), seen.clone());
         Box::pin(blocking(move || forget(&options, &stream, &seen)))
     }
+}
+
+impl ControlStore for SqliteSink {
+    fn load(&self) -> Fut<'_, Option<String>> {
+        const ATTEMPT: &str = "read the control record";
+        let options = Arc::clone(&self.options);
+        Box::pin(blocking(move || {
+            let Some(reader) = locate(&options, Role::Sink)? else { return Ok(None) };
+            reader.read(ATTEMPT, |view| control_record(view.connection).map_err(|error| fault(ATTEMPT, error)))
+        }))
+    }
+
+    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool> {
+        const ATTEMPT: &str = "write the control record";
+        const CREATE: &str =
+            "create table if not exists driftless_control (id integer primary key, record text not null)";
+        let (options, seen, new) = (Arc::clone(&self.options), seen.map(str::to_owned), new.to_owned());
+        Box::pin(blocking(move || {
+            let failed = |error| fault(ATTEMPT, error);
+            locate(&options, Role::Sink)?;
+            make_file(&options)?;
+            let mut connection = connect(&options, ATTEMPT)?;
+            let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(failed)?;
+            if control_record(&transaction).map_err(failed)? != seen {
+                return Ok(false);
+            }
+            transaction.execute_batch(CREATE).map_err(failed)?;
+            transaction.execute("replace into driftless_control values (1, ?1)", [new]).map_err(failed)?;
+            transaction.commit().map(|()| true).map_err(failed)
+        }))
+    }
+}
+
+fn control_record(connection: &Connection) -> rusqlite::Result<Option<String>> {
+    if !schema::has_table(connection, "driftless_control")? {
+        return Ok(None);
+    }
+    connection.query_row("select record from driftless_control", [], |row| row.get(0)).optional()
 }
 
 /// Removes the record of a stream. If that was the last record, also drops driftless' own tables. `seen` is the record

@@ -201,11 +201,11 @@ impl ClusterGuard {
     /// Live, if it was promoted.
     pub async fn refuse_promoted(&self) -> Result<()> {
         let Some(there) = self.promotion().await? else { return Ok(()) };
-        let (stream, at) = (&self.watched.stream, time(there.at));
+        let (stream, at) = (&self.watched.stream, there.at);
         Err(Error::new(
             Fault::Live,
             format!(
-                "cannot write to the destination of {stream}: it was promoted at {at}, so your cluster now runs on it, \
+                "cannot write to the destination of {stream}: it was promoted at {at:.0}, so your cluster now runs on it, \
                  and driftless writes nothing there; to copy the cluster back, use the configuration that \
                  `driftless reverse` prints"
             ),

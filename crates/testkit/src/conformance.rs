@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use driftless_core::control::ControlStore;
 use driftless_core::error::{Fault, Result};
 use driftless_core::model::{
     Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Op, Owner, PartitionId, PipelineId, PipelineRecord,
@@ -32,6 +33,8 @@ pub struct Rig {
     pub store: Arc<dyn Store>,
     pub sink: Arc<dyn Sink>,
     pub sink_store: Arc<dyn Store>,
+    /// `None` if the sink cannot be promoted.
+    pub control: Option<Arc<dyn ControlStore>>,
     /// The stream's name. It must be unique where several sinks store their stream records together.
     pub stream: PipelineId,
     /// Commits these writes as one transaction at the source, with the backend's own tools.
@@ -68,7 +71,7 @@ impl Rig {
     }
 
     async fn claim(&self, lanes: u16, lane: u16, seen_epoch: Option<u64>) -> Result<(LaneRecord, Box<dyn Writer>)> {
-        let scope = Scope { layout: "conformance".into(), extent: "all".into(), lanes };
+        let scope = Scope { layout: "conformance".into(), extent: "all".into(), lanes, history: None };
         let owner = Owner("test".into());
         let claim =
             Claim { stream: self.stream.clone(), lane, owner, scope, seen_epoch, seen_commit: None, foreign: false };
@@ -597,7 +600,7 @@ pub async fn a_heartbeat_of_an_older_epoch_changes_nothing(rig: Rig) {
 
 pub async fn a_takeover_is_refused_if_the_idle_lane_has_moved(rig: Rig) {
     let (taken, mut writer) = rig.claim(1, 0, None).await.unwrap();
-    let scope = Scope { layout: "conformance".into(), extent: "all".into(), lanes: 1 };
+    let scope = Scope { layout: "conformance".into(), extent: "all".into(), lanes: 1, history: None };
     let (owner, seen_epoch, seen_commit) = (Owner("another".into()), Some(taken.epoch), Some(taken.number));
     let mut claim =
         Claim { stream: rig.stream.clone(), lane: 0, owner, scope, seen_epoch, seen_commit, foreign: false };
@@ -611,20 +614,52 @@ pub async fn a_takeover_is_refused_if_the_idle_lane_has_moved(rig: Rig) {
     assert_eq!((record.epoch, record.number), (taken.epoch + 1, 2));
 }
 
-pub async fn a_new_lane_count_starts_at_the_frontier(rig: Rig) {
-    let (_, mut first) = rig.claim(2, 0, None).await.unwrap();
-    let (_, mut second) = rig.claim(2, 1, None).await.unwrap();
-    first.commit(commit(1, &[], at(5))).await.unwrap();
-    second.commit(commit(1, &[], at(3))).await.unwrap();
-    let (record, mut writer) = rig.claim(1, 0, Some(1)).await.unwrap();
-    assert_eq!(record.checkpoint, at(3));
-    writer.commit(commit(record.number + 1, &[], at(6))).await.unwrap();
-    for old in [first.commit(commit(2, &[], at(9))), second.commit(commit(2, &[], at(9)))] {
-        let refused = old.await.unwrap_err();
-        assert!(matches!(refused.fault(), Fault::Fenced | Fault::Bug), "{refused}");
+pub async fn a_new_lane_count_keeps_the_rows_and_drops_the_positions(rig: Rig) {
+    let entries =
+        |names: &[&str]| Checkpoint::from_iter(names.iter().map(|name| (PartitionId::new(*name), Position::End)));
+    rig.put("/a", b"1");
+    let mut old = Vec::new();
+    for lane in 0..2 {
+        let (_, mut writer) = rig.claim(2, lane, None).await.unwrap();
+        writer.commit(commit(1, &[&rig.row("/a").await], entries(&["somewhere/1", "!source/a"]))).await.unwrap();
+        old.push(writer);
     }
-    let record = rig.record().await;
-    assert_eq!((record.scope.lanes, record.lanes.len(), record.frontier()), (1, 1, at(6)));
+    let (start, gone) = (entries(&["!reset", "!source/a"]), removal(&rig.table().await, "/a"));
+    for lanes in [1, 3] {
+        let (seen, mut new) = (rig.record().await.lanes, Vec::new());
+        for lane in 0..lanes {
+            let (taken, mut writer) =
+                rig.claim(lanes, lane, seen.get(usize::from(lane)).map(|lane| lane.epoch)).await.unwrap();
+            assert!(seen.iter().all(|lane| lane.epoch < taken.epoch) && taken.checkpoint == start, "{taken:?}");
+            writer.commit(commit(taken.number + 1, &[], Checkpoint::default())).await.unwrap();
+            assert_eq!(rig.record().await.checkpoints(), vec![start.clone(); lanes.into()], "claimed or not");
+            for writer in &mut old {
+                let refused = writer.commit(commit(2, &[&gone], at(9))).await.unwrap_err();
+                assert_eq!(refused.fault(), Fault::Fenced, "{refused}");
+            }
+            new.push(writer);
+        }
+        old.extend(new);
+    }
+    assert_eq!(rig.sink_rows().await, rig.source_rows().await);
+}
+
+pub async fn the_control_record_is_compare_and_set_and_outlives_pipelines(rig: Rig) {
+    let Some(control) = &rig.control else { return };
+    assert_eq!(control.load().await.unwrap(), None);
+    assert!(!control.swap(Some("never stored"), "lost").await.unwrap());
+    let mut seen = None;
+    for round in 0..3 {
+        let (one, two) = (format!("'\u{e9}\" {round}"), format!("two {round}"));
+        let won = tokio::try_join!(control.swap(seen.as_deref(), &one), control.swap(seen.as_deref(), &two)).unwrap();
+        assert_ne!(won.0, won.1, "exactly one of two writers wins");
+        seen = Some(if won.0 { one } else { two });
+        assert_eq!(control.load().await.unwrap(), seen);
+    }
+    drop(rig.claim(1, 0, None).await.unwrap());
+    rig.sink.forget(&rig.stream, &rig.record().await).await.unwrap();
+    assert_eq!(control.load().await.unwrap(), seen);
+    assert!(rig.sink_rows().await.is_empty(), "the record is not part of the data");
 }
 
 pub async fn a_forgotten_stream_leaves_its_data_and_nothing_else(rig: Rig) {
@@ -658,7 +693,7 @@ pub async fn only_one_of_two_concurrent_new_streams_gets_the_sink(rig: Rig) {
             stream: PipelineId::new(format!("{}-{name}-{round}", rig.stream)),
             lane: 0,
             owner: Owner("test".into()),
-            scope: Scope { layout: "conformance".into(), extent: "all".into(), lanes: 1 },
+            scope: Scope { layout: "conformance".into(), extent: "all".into(), lanes: 1, history: None },
             seen_epoch: None,
             seen_commit: None,
             foreign: false,
@@ -700,7 +735,8 @@ macro_rules! conformance {
             a_staging_lane_can_heartbeat_or_cannot_be_taken_over,
             a_heartbeat_of_an_older_epoch_changes_nothing,
             a_takeover_is_refused_if_the_idle_lane_has_moved,
-            a_new_lane_count_starts_at_the_frontier,
+            a_new_lane_count_keeps_the_rows_and_drops_the_positions,
+            the_control_record_is_compare_and_set_and_outlives_pipelines,
             a_forgotten_stream_leaves_its_data_and_nothing_else);
     };
     (@each $maker:path, $($question:ident),*) => {
@@ -737,6 +773,7 @@ mod memory_keeps_the_contracts {
             sink_store: Arc::from(sink.store()),
             source: Arc::new(world),
             sink: Arc::new(sink),
+            control: None,
             stream: stream(),
             write: Box::new(write),
             held: <[u8]>::to_vec,

@@ -7,7 +7,8 @@ use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::Result;
 use driftless_core::guard::Guard;
 use driftless_core::model::{
-    Changes, CheckpointEntry, Commit, Layout, Owner, PartitionId, PipelineId, PipelineRecord, Position, Row,
+    Changes, CheckpointEntry, Commit, HistoryRange, Layout, Owner, PartitionId, PipelineId, PipelineRecord, Position,
+    Row,
 };
 use driftless_core::pages;
 use driftless_core::sink::Sink;
@@ -15,7 +16,7 @@ use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_engine::plan;
 use driftless_teleport::filter::{Filter, Verdict, classes};
 
-use super::{Coverage, PastRun};
+use super::PastRun;
 use crate::ops::owner;
 use crate::ops::route::Route;
 
@@ -24,7 +25,7 @@ impl PastRun<'_> {
     ///
     /// # Errors
     /// Config, with the reason.
-    pub(in crate::ops) async fn admit(&self, route: &Route, covers: &Coverage, begins: bool) -> Result<()> {
+    pub(in crate::ops) async fn admit(&self, route: &Route, covers: &HistoryRange, begins: bool) -> Result<()> {
         let mut facts = Vec::from_iter(is_source(route, covers).await?.then_some(Fact::JournalSource));
         let permissions = Permissions { force: self.force, ..Permissions::default() };
         if begins && facts.is_empty() && !permissions.overrides(&Fact::ForeignAuthorities) {
@@ -118,7 +119,7 @@ fn follows(record: &PipelineRecord) -> bool {
 
 /// Whether the destination has the identity of the journal's own source. So has a server that was restored from its
 /// files.
-async fn is_source(route: &Route, covers: &Coverage) -> Result<bool> {
+async fn is_source(route: &Route, covers: &HistoryRange) -> Result<bool> {
     let Some(place) = route.sink.inspector.identity().await? else { return Ok(false) };
     let is_there = |partition: &PartitionId| {
         partition.as_str().strip_prefix(place.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))

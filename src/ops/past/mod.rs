@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use driftless_core::endpoint::SourceEndpoint;
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Checkpoint, Micros, PartitionId, PipelineId, Position, Table};
+use driftless_core::model::{Checkpoint, HistoryRange, Micros, PartitionId, PipelineId, Position, Table};
 use driftless_core::store::Store;
 use driftless_engine::mode::Mode;
 use driftless_engine::status::Shared;
@@ -38,65 +38,6 @@ pub(super) struct PastRun<'c> {
     pub(super) force: bool,
     /// Whether the destination may already hold data.
     pub(super) may_hold_data: bool,
-}
-
-/// [`Coverage::extent`] writes this line if the journal had no changes after the end of the range.
-const NOTHING_LATER: &str = "nothing later";
-
-/// The range of the journal that a replay or restore covers, as the destination stores it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Coverage {
-    /// The request, in the words of the command line.
-    pub(super) request: String,
-    /// Number of the snapshot with which the range begins; 0 if there is none.
-    pub(super) snapshot: u64,
-    /// The positions after which the changes begin.
-    pub(super) begin: Checkpoint,
-    /// The first frame of the journal to read; see [`Span::frame`].
-    pub(super) frame: u64,
-    pub(super) whole: Checkpoint,
-    pub(super) end: Checkpoint,
-    /// Whether the journal had changes after `end` when the run began.
-    pub(super) later: bool,
-}
-
-impl Coverage {
-    /// Returns the text that the destination stores: the fields of this range, an empty line, and `filter`.
-    fn extent(&self, filter: &str) -> String {
-        let mut text = format!("{}\nsnapshot {}\nframe {}\n", self.request, self.snapshot, self.frame);
-        if !self.later {
-            text.push_str(NOTHING_LATER);
-            text.push('\n');
-        }
-        for (word, places) in [("begin", &self.begin), ("whole", &self.whole), ("end", &self.end)] {
-            for (partition, position) in places.iter() {
-                text.push_str(&format!("{word} {partition} {position}\n"));
-            }
-        }
-        format!("{text}\n{filter}")
-    }
-
-    /// Parses the text that [`Self::extent`] returned. Returns the range and the filter's text.
-    fn read(extent: &str) -> Option<(Self, &str)> {
-        let (text, filter) = extent.split_once("\n\n")?;
-        let mut lines = text.lines();
-        let request = lines.next()?.to_owned();
-        let snapshot = lines.next()?.strip_prefix("snapshot ")?.parse().ok()?;
-        let frame = lines.next()?.strip_prefix("frame ")?.parse().ok()?;
-        let (mut places, mut later) = ([const { Vec::new() }; 3], true);
-        for line in lines {
-            if line == NOTHING_LATER {
-                later = false;
-                continue;
-            }
-            let (word, place) = line.split_once(' ')?;
-            let (partition, position) = place.rsplit_once(' ')?;
-            let index = ["begin", "whole", "end"].iter().position(|known| *known == word)?;
-            places[index].push((PartitionId::new(partition), position.parse::<Position>().ok()?));
-        }
-        let [begin, whole, end] = places.map(|all| all.into_iter().collect());
-        Some((Self { request, snapshot, begin, frame, whole, end, later }, filter))
-    }
 }
 
 impl<'c> PastRun<'c> {
@@ -155,7 +96,7 @@ impl<'c> PastRun<'c> {
     }
 
     /// Returns the range of the journal to write to the destination.
-    pub(super) fn span(&self, covers: &Coverage) -> Span {
+    pub(super) fn span(&self, covers: &HistoryRange) -> Span {
         Span {
             disk: Arc::clone(&self.log.disk),
             keys: self.log.keys.clone(),
@@ -177,12 +118,12 @@ impl<'c> PastRun<'c> {
     ///
     /// # Errors
     /// Config, if a different request is unfinished, or if it used other filters.
-    pub(super) async fn unfinished(&self, request: &str) -> Result<Option<Coverage>> {
+    pub(super) async fn unfinished(&self, request: &str) -> Result<Option<HistoryRange>> {
         let side = self.config.open_sink(self.configured)?;
         let sink = &side.sink;
         let Some(record) = sink.inspect(&self.stream).await? else { return Ok(None) };
         let (verb, attempt, filter) = (self.verb, self.attempt(), self.filter());
-        let covered = Coverage::read(&record.scope.extent);
+        let covered = record.scope.history.as_deref().map(|covers| (covers.clone(), record.scope.extent.as_str()));
         if self.force && covered.as_ref().is_none_or(|(covers, under)| covers.request != request || *under != filter) {
             if covered.is_none_or(|(_, under)| under != filter) {
                 self.refuse_leftovers(&side).await?;
@@ -234,7 +175,7 @@ impl<'c> PastRun<'c> {
         past: Arc<Past>,
         store: Arc<dyn Store>,
         tables: &[Arc<Table>],
-        covers: &Coverage,
+        covers: &HistoryRange,
     ) -> Result<Route> {
         let place = format!("journal {}", self.log.name);
         let mut route = Route::between(self.config, self.configured, SourceEndpoint::new(place, past, store))?;
@@ -243,7 +184,7 @@ impl<'c> PastRun<'c> {
         }
         route.stream = self.stream.clone();
         route.local = Local::new(&self.config.state_dir, self.stream.as_str());
-        route.scope.extent = covers.extent(&self.filter());
+        (route.scope.extent, route.scope.history) = (self.filter(), Some(Box::new(covers.clone())));
         // One lane applies all changes in their order, so each state in between is one that the source had.
         route.scope.lanes = 1;
         Ok(route)

@@ -122,7 +122,10 @@ pub async fn catch_up(config: &Config, receipts: &mut [Receipt]) -> Result<bool>
         return Ok(false);
     }
     let lost = receipts.iter().filter(|receipt| receipt.source == Source::Lost).map(|receipt| &*receipt.pipeline);
-    let work = Pipelines::open(&Arc::new(config.taking_over()), &lost.collect::<Vec<_>>())?;
+    let mut running = config.taking_over();
+    // Another number of lanes would begin a resync.
+    running.pipelines.iter_mut().for_each(|pipeline| pipeline.lanes = crate::config::Lanes::Auto);
+    let work = Pipelines::open(&Arc::new(running), &lost.collect::<Vec<_>>())?;
     let statuses: Vec<_> = work.statuses().iter().map(|(status, _)| status.clone()).collect();
     let stop = CancellationToken::new();
     let mut running = Box::pin(work.run(stop.clone()));

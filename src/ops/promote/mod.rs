@@ -14,7 +14,7 @@ use std::time::Instant;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
-use driftless_core::model::{Layout, Micros, PipelineRecord, Promotion, time};
+use driftless_core::model::{Layout, Micros, PipelineRecord, PromotedRole, Promotion, time};
 use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_engine::reason::Reason;
 use driftless_objects::layout::Layout as ObjectLayout;
@@ -91,18 +91,17 @@ pub struct Receipt {
     pub warnings: Vec<String>,
     /// Duration in seconds, without the time that the operator took to answer.
     pub seconds: f64,
-    /// The names of all pipelines that were promoted together. Set only in the receipt that the promotion mark stores.
-    /// All pipelines into one PostgreSQL database share one mark, so the mark must say which of them were promoted.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub with: Vec<String>,
 }
 
 impl Receipt {
     /// Returns the receipt of the promotion that wrote `mark`, with the name and the settings of `self`.
     fn promoted_earlier(self, mark: &Promotion) -> Self {
-        let known: Self = serde_json::from_str(&mark.receipt).unwrap_or_default();
-        let Self { pipeline, storage, chart_values, with, .. } = self;
-        Self { pipeline, promoted: true, promoted_at: Some(time(mark.at)), storage, chart_values, with, ..known }
+        let known = match &mark.role {
+            PromotedRole::Live { receipt, .. } => Self::deserialize(receipt).unwrap_or_default(),
+            PromotedRole::Replica => Self::default(),
+        };
+        let Self { pipeline, storage, chart_values, .. } = self;
+        Self { pipeline, promoted: true, promoted_at: Some(format!("{:.0}", mark.at)), storage, chart_values, ..known }
     }
 }
 
@@ -122,6 +121,7 @@ pub struct Objects {
 pub async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
     let begun = Instant::now();
     let route = Route::open(config, pipeline)?;
+    mark::control(&route)?;
     let mut receipt = new_receipt(config, pipeline);
     if let Some(mark) = mark::read(&route).await? {
         return Ok(receipt.promoted_earlier(&mark));

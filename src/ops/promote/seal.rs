@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::failpoint;
-use driftless_core::model::{Level, Owner, PipelineRecord};
+use driftless_core::model::{Level, Owner, PipelineRecord, PromotedRole};
 use futures_util::future::try_join_all;
 
 use crate::config::{Config, Pipeline};
@@ -60,13 +60,13 @@ pub async fn seal(
     let with: Vec<String> = config.pipelines.iter().map(|pipeline| pipeline.name.clone()).collect();
     // The stores of the audit events belong to the same cluster.
     let cluster = all.iter().find_map(|held| held.receipt.contents.id);
-    for LockedCopy { route, ownership, receipt, .. } in all.iter_mut().filter(|held| !held.receipt.promoted) {
+    for LockedCopy { route, receipt, .. } in all.iter_mut().filter(|held| !held.receipt.promoted) {
         receipt.promoted = true;
         receipt.seconds += begun.elapsed().as_secs_f64();
-        let marked = Receipt { with: with.clone(), ..receipt.clone() };
-        let written = serde_json::to_string(&marked).map_err(|_| Error::bug("cannot write the receipt"))?;
+        let written = serde_json::to_value(&*receipt).map_err(|_| Error::bug("cannot write the receipt"))?;
+        let role = PromotedRole::Live { pipelines: with.clone(), receipt: written };
         let (cluster, answers) = (receipt.contents.id.or(cluster), receipt.source == Source::Answers);
-        let warning = mark::set_live(route, ownership.owner(), written, cluster, answers).await?;
+        let warning = mark::set_live(route, role, cluster, answers).await?;
         receipt.warnings.extend(warning);
         failpoint::reach("promote-marked");
     }

@@ -9,8 +9,7 @@
 //! fails if another process has changed any of these since the read:
 //! - the record of the stream, which each claim writes;
 //! - the records of the other streams, when a stream begins;
-//! - the lane's commit number, if the claim may take the lane only from an idle owner;
-//! - the epochs and commit numbers of all lanes, if the claim divides the keys among new lanes.
+//! - the lane's commit number, if the claim may take the lane only from an idle owner.
 //!
 //! After such a failure, the claim reads the records again and decides again.
 
@@ -28,11 +27,8 @@ use crate::model::{Claim, Finding, LaneRecord, Layout, PipelineId, PipelineRecor
 use crate::sink::{Limits, Sink, Writer};
 use crate::source::Fut;
 
-/// LIMIT: attempts to claim a lane or to remove a stream, while other processes keep changing the stream's record.
-/// After that, the caller must back off.
-const TRIES: u32 = 30;
-/// LIMIT: the shortest and the longest pause before a retry, after a conflict with another process.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(300));
+/// LIMIT: retries while other processes keep changing a record. After that, the caller must back off.
+pub const CONFLICTS: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(300)).tries(30);
 
 /// The table, or the key prefix, to which a sink writes.
 #[derive(Clone, Copy, Debug)]
@@ -53,10 +49,7 @@ pub struct Target<'a> {
 pub struct StoredStream<O> {
     /// The stream's record, in the form that is the same for all backends.
     pub record: PipelineRecord,
-    /// The name of the [`Target`] to which the stream writes.
-    pub target: String,
-    /// The highest epoch of any lane before the lane count last changed. See [`Takeover::floor`].
-    pub floor: u64,
+
     /// Data that only this backend needs, for example to detect a change of the record.
     pub own: O,
 }
@@ -158,21 +151,20 @@ impl<R: Records> ConditionalSink<R> {
 
     /// Reads the stream's record and decides what `claim` will change. Writes nothing.
     async fn decide(&self, claim: &Claim) -> Result<(Takeover, Option<StoredStream<R::Own>>, Option<R::Proof>)> {
-        let stored = self.records.read(&claim.stream).await?;
+        let (stored, target) = (self.records.read(&claim.stream).await?, self.records.target());
         let Some(found) = &stored else {
-            let takeover = Takeover::of(claim, None, false)?;
+            let takeover = Takeover::of(claim, target.name, None, false)?;
             let proof = if claim.foreign { None } else { Some(self.refuse_neighbours(claim).await?) };
             return Ok((takeover, None, proof));
         };
-        let target = self.records.target();
-        if found.target != target.name {
+        if found.record.target != target.name {
             return Err(Error::config(format!(
                 "cannot {claim}: the pipeline began with {} {:?}, but is now configured with {:?}; change `{}` back, \
                  or give this pipeline another name",
-                target.noun, found.target, target.name, target.key
+                target.noun, found.record.target, target.name, target.key
             )));
         }
-        let takeover = Takeover::of(claim, Some((&found.record, found.floor)), self.records.is_replaced(&found.own))?;
+        let takeover = Takeover::of(claim, target.name, Some(&found.record), self.records.is_replaced(&found.own))?;
         Ok((takeover, stored, None))
     }
 
@@ -186,26 +178,23 @@ impl<R: Records> ConditionalSink<R> {
 
     async fn take(&self, claim: &Claim) -> Result<(LaneRecord, Box<dyn Writer>)> {
         self.records.open(true).await?;
-        let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
-        for _ in 0..TRIES {
+        let attempt = || async {
             let (takeover, stored, proof) = self.decide(claim).await?;
-            if let Some(claimed) = self.records.claim(claim, takeover, stored, proof).await? {
-                return Ok((claimed.record.clone(), writer::start(&self.records, claim, claimed)));
-            }
-            backoff.wait().await;
-        }
-        Err(Error::transient(format!("cannot {claim}: other processes keep changing the record of the pipeline")))
+            self.records.claim(claim, takeover, stored, proof).await
+        };
+        let busy = || Error::transient("other processes keep changing the record of the pipeline").during(claim);
+        let claimed = CONFLICTS.retry(attempt, |claimed| matches!(claimed, Ok(None))).await?.ok_or_else(busy)?;
+        Ok((claimed.record.clone(), writer::start(&self.records, claim, claimed)))
     }
 
     async fn remove(&self, stream: &PipelineId, seen: &PipelineRecord) -> Result<()> {
-        let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
-        for _ in 0..TRIES {
-            let Some(stored) = self.records.read(stream).await? else { return Ok(()) };
+        let attempt = || async {
+            let Some(stored) = self.records.read(stream).await? else { return Ok(true) };
             refuse_if_claimed(stream, seen, &stored.record)?;
-            if self.records.forget(stream, &stored).await? {
-                return Ok(());
-            }
-            backoff.wait().await;
+            self.records.forget(stream, &stored).await
+        };
+        if CONFLICTS.retry(attempt, |is_gone| matches!(is_gone, Ok(false))).await? {
+            return Ok(());
         }
         Err(Error::transient(format!("cannot forget pipeline {stream}: other processes keep claiming it")))
     }
@@ -223,7 +212,7 @@ impl<R: Records> Sink for ConditionalSink<R> {
             // If the pipeline's own stream writes to another table or prefix, its record does not belong to this
             // destination. The record of any other stream is always returned: `restore` may have begun that stream, and
             // `--force` must be able to remove its record.
-            if stream.as_str() == target.stream && stored.target != target.name {
+            if stream.as_str() == target.stream && stored.record.target != target.name {
                 return Ok(None);
             }
             let mut record = stored.record;

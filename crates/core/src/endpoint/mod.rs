@@ -22,6 +22,7 @@ pub use self::capabilities::{Capacity, Database, Inspect, Replicas, Slot, WriteU
 pub use self::registration::{EventCodec, RawConverter, Registration};
 pub use self::settings::{Manage, PipelineOptions, Settings, Side, SourceTraits, settings_of};
 pub use self::topic::{TopicReader, TopicWriter};
+use crate::control::{ControlRecord, ControlStore};
 use crate::error::Result;
 use crate::model::{PipelineId, Promotion, Table};
 use crate::sink::Sink;
@@ -73,6 +74,8 @@ pub struct SinkEndpoint {
     pub place: String,
     /// The table or key prefix that this side uses; empty if the backend does not divide a store that way.
     pub part: String,
+    /// Set if the destination can be promoted.
+    pub control: Option<Arc<dyn ControlStore>>,
     /// Takes the changes.
     pub sink: Arc<dyn Sink>,
     /// Reads the current rows of all tables or keys that the configuration selects.
@@ -99,6 +102,7 @@ impl SinkEndpoint {
         Self {
             place,
             part: String::new(),
+            control: None,
             sink,
             followed: Arc::clone(&store),
             store,
@@ -123,12 +127,8 @@ impl SinkEndpoint {
     /// # Errors
     /// If the server cannot be reached.
     pub async fn promotion(&self) -> Result<Option<Promotion>> {
-        Ok(self.sink.inspect(&self.promotion_stream()).await?.as_ref().map(Promotion::of))
-    }
-
-    /// Returns the stream whose record [`SinkEndpoint::promotion`] reads.
-    pub fn promotion_stream(&self) -> PipelineId {
-        Promotion::stream(&self.part)
+        let Some(control) = &self.control else { return Ok(None) };
+        Ok(ControlRecord::read(&**control).await?.promotion)
     }
 
     /// Limits the destination's store to `tables`, which the source had at an earlier time. The store then no longer

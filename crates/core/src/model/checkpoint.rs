@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
 use crate::model::{CheckpointEntry, PartitionId, Position};
 
 /// Maps partitions to positions. In a sink, everything at or before these positions is durable. In the head of a
@@ -110,6 +112,22 @@ impl fmt::Display for Checkpoint {
             write!(f, "{comma}{partition} {position}")?;
         }
         Ok(())
+    }
+}
+
+/// Writes a map from each partition to the text of its position.
+impl Serialize for Checkpoint {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.iter().map(|(partition, at)| (partition.as_str(), at.to_string())))
+    }
+}
+
+impl<'de> Deserialize<'de> for Checkpoint {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let entry = |(partition, at): (String, String)| {
+            Ok((PartitionId::new(partition), at.parse().map_err(de::Error::custom)?))
+        };
+        BTreeMap::deserialize(deserializer)?.into_iter().map(entry).collect()
     }
 }
 

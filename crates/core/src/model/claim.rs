@@ -3,6 +3,10 @@
 use std::fmt;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
+use super::document;
+use crate::error::Result;
 use crate::model::Checkpoint;
 
 /// Name of a stream. The sink stores the checkpoints of a pipeline under this name.
@@ -19,12 +23,6 @@ impl PipelineId {
     pub fn as_str(&self) -> &str {
         &self.0
     }
-
-    /// Returns whether the record under this name is only a marker, such as the one that `promote` leaves. No pipeline
-    /// copies data under such a name.
-    pub fn is_mark(&self) -> bool {
-        self.0.starts_with('!')
-    }
 }
 
 impl fmt::Display for PipelineId {
@@ -35,18 +33,40 @@ impl fmt::Display for PipelineId {
 
 /// The id of a stream's owner. A process stores its id in `state_dir`, guarded by a file lock. After a restart the same
 /// owner may claim the stream at once. Any other owner waits until the stream's record has not changed for ten seconds.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner(pub String);
 
 /// Settings that belong to the stream, not to the process that runs it (invariant 3 in `ARCHITECTURE.md`).
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scope {
     /// Backends, layouts and prefixes. The sink refuses a claim with another value.
     pub layout: String,
     /// The tables, exclusions and masks of the copy. If a claim has another value, that counts as a gap: a resync runs.
     pub extent: String,
-    /// Number of lanes. It can change only after all lanes have drained.
+    /// Number of lanes. If a claim has another value, a resync runs.
     pub lanes: u16,
+    /// The part of a journal that a restore or a replay writes. `None` for a pipeline that follows its source.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub history: Option<Box<HistoryRange>>,
+}
+
+/// The range of a journal that a replay or a restore covers. An interrupted one resumes with the same range.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HistoryRange {
+    /// The request, in the words of the command line.
+    pub request: String,
+    /// Number of the snapshot with which the range begins, if it begins with one.
+    pub snapshot: Option<u64>,
+    /// The positions after which the changes begin.
+    pub begin: Checkpoint,
+    /// The first frame of the journal to read.
+    pub frame: u64,
+    /// From these positions on, the snapshot and the changes add up to a state that the source had.
+    pub whole: Checkpoint,
+    /// The positions after the last change.
+    pub end: Checkpoint,
+    /// Whether the journal had changes after `end` when the run began.
+    pub later: bool,
 }
 
 /// A request for one lane of a stream. The owner of all lanes owns the stream.
@@ -79,7 +99,7 @@ impl fmt::Display for Claim {
 }
 
 /// A sink's record of one lane.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LaneRecord {
     /// Number of the current claim. Each claim raises it, and the sink refuses commits under any other epoch.
     pub epoch: u64,
@@ -95,24 +115,63 @@ pub struct LaneRecord {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Activity(Vec<[u64; 3]>);
 
-/// A sink's record of a stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A sink's record of a pipeline.
+///
+/// All fields but `lanes` form the *manifest*. Only a claim changes it, and every sink stores it as the same JSON. Each
+/// commit changes a lane, so a sink stores the lanes in a form that its transactions can compare.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PipelineRecord {
-    /// Version of the record's format.
-    pub format: u32,
-    /// The owner that has claimed the stream last.
+    /// The owner that has claimed the pipeline last.
     pub owner: Owner,
-    /// What the stream covers.
+    /// What the pipeline covers.
     pub scope: Scope,
-    /// Whether the destination held data that the stream did not write; see [`Claim::foreign`].
+    /// Whether the destination held data that the pipeline did not write; see [`Claim::foreign`].
     pub foreign: bool,
-    /// The records of the lanes. A lane that was never claimed has epoch 0.
+    /// The table or key prefix to which the pipeline writes. Empty if the sink has no such parts.
+    pub target: String,
+    /// The highest epoch of any lane before the lanes were last reset; 0 if they never were.
+    pub floor: u64,
+    /// The checkpoint of each lane that was not claimed since that reset.
+    pub start: Checkpoint,
+    /// The records of the lanes. A lane that was not claimed yet has epoch 0.
+    #[serde(skip)]
     pub lanes: Vec<LaneRecord>,
 }
 
 impl PipelineRecord {
-    /// The version of the record's format that this release writes.
-    pub const FORMAT: u32 = 1;
+    /// Returns the record of a pipeline whose lanes were never claimed.
+    pub fn new(owner: Owner, scope: Scope) -> Self {
+        let lanes = vec![LaneRecord::default(); scope.lanes.into()];
+        Self { owner, scope, foreign: false, target: String::new(), floor: 0, start: Checkpoint::default(), lanes }
+    }
+
+    /// Encodes the manifest.
+    pub fn manifest(&self) -> String {
+        document::encode(self)
+    }
+
+    /// Decodes a manifest. All lanes are unclaimed, until the sink fills in those that it has stored.
+    ///
+    /// # Errors
+    /// Those of [`document::decode`].
+    pub fn from_manifest(json: &[u8]) -> Result<Self> {
+        let mut record: Self = document::decode(json)?;
+        record.reset_lanes();
+        if record.lanes.is_empty() { Err(document::damaged()) } else { Ok(record) }
+    }
+
+    /// Returns the lane with a number that the sink has stored.
+    ///
+    /// # Errors
+    /// Corrupt, if the pipeline has no such lane.
+    pub fn lane_mut(&mut self, lane: impl TryInto<usize>) -> Result<&mut LaneRecord> {
+        lane.try_into().ok().and_then(|lane| self.lanes.get_mut(lane)).ok_or_else(document::damaged)
+    }
+
+    pub(crate) fn reset_lanes(&mut self) {
+        self.lanes =
+            vec![LaneRecord { checkpoint: self.start.clone(), ..LaneRecord::default() }; self.scope.lanes.into()];
+    }
 
     /// Returns the frontier: the checkpoint that all lanes have passed.
     pub fn frontier(&self) -> Checkpoint {

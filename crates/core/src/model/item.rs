@@ -1,5 +1,7 @@
 //! The common form of an item, for comparing and converting between backends.
 
+use jiff::Timestamp;
+
 /// Microseconds since the Unix epoch, UTC.
 pub type Micros = i64;
 
@@ -24,5 +26,5 @@ impl Item {
 
 /// Returns a time for messages, in whole seconds.
 pub fn time(at: Micros) -> String {
-    jiff::Timestamp::from_second(at.div_euclid(1_000_000)).map(|at| at.to_string()).unwrap_or_default()
+    Timestamp::from_microsecond(at).map(|at| format!("{at:.0}")).unwrap_or_default()
 }

@@ -16,6 +16,7 @@
 //! | `!table/<id>` | a table of the copy; the position is a fingerprint of its definition, or `End` if unknown |
 //! | `!over/<partition>` | `End`: the lanes are forgetting this closed partition; some lanes may still list it |
 //! | `!replaced` | `End`: the sink found that its data does not match these positions |
+//! | `!reset` | `End`: the lanes were reset, so the sink may hold rows whose positions are unknown |
 //! | `!cloned/<scope>/<keys>` | `End`: digest of the keys that a finished `clone` left in the sink |
 //! | `!heartbeat/<server>` | time at which this server's newest heartbeat in the source expires |
 //! | `!source/<hash>` | `End`: identity of the source; absent if the copied data already identifies its source |
@@ -59,6 +60,8 @@ pub enum CheckpointEntry<'a> {
     Ended(&'a str),
     /// The sink's data does not match its checkpoints, for example because a table was dropped.
     Replaced,
+    /// The lanes were reset. The sink may hold rows, and no position says which.
+    Reset,
     /// The scope of a finished `clone`, and a digest of the keys that it left in the sink: `<scope>/<keys>`.
     Cloned(&'a str),
     /// A server that has written a heartbeat at the source.
@@ -111,6 +114,7 @@ impl<'a> CheckpointEntry<'a> {
             "table" => Some(Self::Table(rest)),
             "over" => Some(Self::Ended(rest)),
             "replaced" => Some(Self::Replaced),
+            "reset" => Some(Self::Reset),
             "cloned" => Some(Self::Cloned(rest)),
             "heartbeat" => Some(Self::Heartbeat(rest)),
             "source" => Some(Self::Source(rest)),
@@ -161,6 +165,7 @@ impl fmt::Display for CheckpointEntry<'_> {
             Self::Table(stamp) => write!(f, "!table/{stamp}"),
             Self::Ended(partition) => write!(f, "!over/{partition}"),
             Self::Replaced => f.write_str("!replaced"),
+            Self::Reset => f.write_str("!reset"),
             Self::Cloned(keys) => write!(f, "!cloned/{keys}"),
             Self::Heartbeat(server) => write!(f, "!heartbeat/{server}"),
             Self::Source(hash) => write!(f, "!source/{hash}"),

@@ -119,27 +119,23 @@ impl Streams {
     async fn describe(&self, stream: &str, after: Option<String>) -> Result<(StreamDescription, Option<i64>)> {
         const ATTEMPT: &str = "list the shards of the table's stream";
         let client = self.access.streams().await?;
-        let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
-        let mut left = TRIES;
-        loop {
+        let attempt = || async {
             self.wait_for_turn().await;
             let (clock, asked) = (Clock::default(), Instant::now());
             let request = client.describe_stream().stream_arn(stream).set_exclusive_start_shard_id(after.clone());
             let answer = request.customize().interceptor(clock.clone()).send().await;
             let answer = answer.map_err(|error| self.translate(ATTEMPT, &error));
             let should_give_up = self.access.should_give_up(asked, matches!(answer, Err(ReadError::Transient(_))));
-            left -= 1;
-            match answer {
-                Ok(answer) => {
-                    let empty = || Error::corrupt(format!("cannot {ATTEMPT}: the answer is empty"));
-                    return Ok((answer.stream_description.ok_or_else(empty)?, clock.second()));
-                }
-                Err(ReadError::Throttled | ReadError::Transient(_)) if left > 0 && !should_give_up => {
-                    backoff.wait().await;
-                }
-                Err(failure) => return Err(failure.error(ATTEMPT)),
-            }
-        }
+            (answer.map(|answer| (answer, clock.second())), should_give_up)
+        };
+
+        let (answer, _) = Backoff::new(PAUSES.0, PAUSES.1)
+            .tries(TRIES)
+            .retry(attempt, |outcome| matches!(outcome, (Err(ReadError::Throttled | ReadError::Transient(_)), false)))
+            .await;
+        let (answer, second) = answer.map_err(|failure| failure.error(ATTEMPT))?;
+        let empty = || Error::corrupt(format!("cannot {ATTEMPT}: the answer is empty"));
+        Ok((answer.stream_description.ok_or_else(empty)?, second))
     }
 
     /// Waits until DescribeStream may be called again.
@@ -159,17 +155,12 @@ impl Streams {
     /// # Errors
     /// PositionLost if the records after the position are gone.
     pub async fn prove(&self, stream: &str, shard: &str, offset: &Offset) -> Result<String> {
-        let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
-        for left in (0..TRIES).rev() {
-            match self.iterator(stream, shard, offset).await {
-                Ok(iterator) => return Ok(iterator),
-                Err(ReadError::Throttled | ReadError::Transient(_) | ReadError::Expired) if left > 0 => {
-                    backoff.wait().await;
-                }
-                Err(failure) => return Err(failure.error("start to read a shard")),
-            }
-        }
-        Err(Error::bug("cannot start to read a shard: no attempt was made"))
+        let should_retry = |answer: &Result<String, ReadError>| {
+            matches!(answer, Err(ReadError::Throttled | ReadError::Transient(_) | ReadError::Expired))
+        };
+        let answer =
+            Backoff::new(PAUSES.0, PAUSES.1).tries(TRIES).retry(|| self.iterator(stream, shard, offset), should_retry);
+        answer.await.map_err(|failure| failure.error("start to read a shard"))
     }
 
     /// Returns an iterator after `offset`. Does not retry.

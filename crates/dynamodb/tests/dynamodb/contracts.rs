@@ -16,6 +16,7 @@ async fn rig() -> Rig {
     Rig {
         source: Arc::new(DynamoSource::new(&access)),
         store: Arc::new(DynamoStore::new(&access)),
+        control: Some(Arc::new(copied.clone())),
         sink_store: Arc::new(DynamoStore::new(&copied)),
         sink: Arc::new(DynamoSink::new(&copied)),
         stream: stream(),

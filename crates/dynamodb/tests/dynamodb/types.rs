@@ -46,7 +46,7 @@ async fn every_update_is_copied_as_the_whole_item() {
         .await;
         let (store, sink) =
             (DynamoStore::new(&options(Role::Source, &from)), DynamoSink::new(&options(Role::Sink, &to)));
-        let scope = Scope { layout: "raw".into(), extent: String::new(), lanes: 1 };
+        let scope = Scope { layout: "raw".into(), extent: String::new(), lanes: 1, history: None };
         let claim = Claim {
             stream: PipelineId::new("changed"),
             lane: 0,

@@ -16,7 +16,7 @@ use serde_json::json;
 use crate::options_at;
 
 pub fn claim(stream: &str, seen_epoch: Option<u64>) -> Claim {
-    let scope = Scope { layout: "teleport".into(), extent: String::new(), lanes: 1 };
+    let scope = Scope { layout: "teleport".into(), extent: String::new(), lanes: 1, history: None };
     let (stream, owner) = (PipelineId::new(stream), Owner("test".into()));
     Claim { stream, lane: 0, owner, scope, seen_epoch, seen_commit: None, foreign: false }
 }
@@ -201,7 +201,7 @@ async fn a_table_is_free_after_its_stream_record_was_deleted_by_hand() {
     let table = name("orphan");
     let sink = sink(&table);
     sink.claim(&claim("gone", None)).await.unwrap();
-    let record = json!({"Stream": {"S": "gone"}, "Record": {"S": "stream"}});
+    let record = json!({"Stream": {"S": "gone"}, "Record": {"S": "manifest"}});
     let delete = json!({"TableName": format!("{table}_driftless"), "Key": record});
     blocking(move || server().call("delete_item", &delete)).await;
     sink.claim(&claim("next", None)).await.unwrap();

@@ -87,7 +87,7 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
     waiting(SETTLE, pipeline.sink.settle(&tables)).await?;
     // Skip the comparison if one pass has copied the source's state at one moment into an empty destination: the two
     // cannot differ.
-    if !(one_moment && first && !resumes) {
+    if !(one_moment && first) || lanes.iter().any(plan::has_data) {
         if compares_all {
             copied = Copied::default();
         }

@@ -101,9 +101,7 @@ pub(crate) async fn run(
             tasks.building = Some(claimed.pipeline.sink.settle(tables));
         }
         publish_state(claimed, &tasks.consistency);
-        if let Some(change) = lane_count_restart(claimed, &tasks) {
-            return drain_and_fail(claimed, tasks, change).await;
-        }
+
         let event = match tasks.event(claimed, tail, repairs).await {
             // Write the received changes into the sink before the session ends. A source that is gone cannot send them
             // again. If a person must alter the sink's tables, these changes would not fit afterwards.
@@ -278,16 +276,6 @@ async fn resync_first(claimed: &mut ClaimedLanes<'_>) -> Result<Plan> {
     let forget = [WalkId::Snapshot(last).id(), WalkId::Sweep(last).id(), CheckpointEntry::Settled(last).id()];
     claimed.mark(&forget, &upto).await?;
     Ok(Plan::Resync { generation })
-}
-
-/// If the configured number of lanes differs from the claimed number, returns an error that restarts the session. While
-/// the sink is not consistent, always returns `None`. The caller must drain all lanes before the restart; otherwise the
-/// next session cannot change the number.
-fn lane_count_restart(claimed: &ClaimedLanes<'_>, tasks: &SideTasks<'_>) -> Option<Error> {
-    let (has, wanted) = (claimed.lanes.len(), usize::from(claimed.pipeline.settings.scope.lanes));
-    let is_done = matches!(tasks.consistency, Consistency::Done) && tasks.comparer.is_none();
-    let is_time = has != wanted && is_done && !claimed.dispatcher.is_open();
-    is_time.then(|| Error::transient(format!("restarting with {wanted} lanes (was {has})")))
 }
 
 /// Takes the next step, if any, to remove ended partitions from the lanes' checkpoints.

@@ -51,6 +51,26 @@ pub(crate) async fn before_first_claim(pipeline: &Pipeline) -> Result<bool> {
     Ok(foreign)
 }
 
+/// Returns the number of lanes to claim. A new number needs a resync (invariant 3 in `ARCHITECTURE.md`). If the source
+/// is not fit for one, the pipeline keeps the number in its `record`, and so its positions.
+pub(crate) async fn lanes(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> Result<u16> {
+    let wanted = pipeline.settings.scope.lanes;
+    let Some(recorded) = record.map(|record| record.scope.lanes).filter(|lanes| *lanes != wanted) else {
+        return Ok(wanted);
+    };
+    let fit = async {
+        pipeline.source_store.tables().await?;
+        refuse_empty_or_other_source(pipeline).await
+    };
+    let fit = tokio::select! {
+        biased;
+        fit = fit => fit,
+        () = pipeline.clock.sleep(pipeline.settings.timing.limits.facts) => Err(Error::transient("the source is silent")),
+    };
+    report::lane_count(pipeline.settings.stream.as_str(), recorded, wanted, fit.as_ref().err());
+    Ok(if fit.is_ok() { wanted } else { recorded })
+}
+
 /// Returns whether the first copy starts from data that the destination already holds.
 pub(crate) async fn is_seeded(pipeline: &Pipeline) -> Result<bool> {
     Ok(pipeline.settings.permissions.starts_with_diff && holds_any(pipeline.sink_store.as_ref()).await?)

@@ -52,7 +52,7 @@ pub async fn refusals(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> R
         stream: settings.stream.clone(),
         lane: 0,
         owner: settings.owner.clone(),
-        scope: Scope { lanes: pipeline.lanes(record), ..settings.scope.clone() },
+        scope: settings.scope.clone(),
         seen_epoch: record.and_then(|record| record.lanes.first()).map(|lane| lane.epoch),
         seen_commit: None,
         foreign,

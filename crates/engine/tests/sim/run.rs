@@ -371,7 +371,7 @@ impl Run {
         let pid = self.next_pid;
         self.next_pid += 1;
         self.say(|_| format!("process {pid} starts as {owner:?}, takeover {takeover}"));
-        let scope = Scope { layout: "memory".into(), extent: EXTENT.into(), lanes: self.shape.lanes };
+        let scope = Scope { layout: "memory".into(), extent: EXTENT.into(), lanes: self.shape.lanes, history: None };
         let stop = CancellationToken::new();
         let (repairs, mut requests) = mpsc::channel(1);
         let status = Shared::new(self.stream.as_str());

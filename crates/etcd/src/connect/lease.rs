@@ -12,6 +12,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use driftless_core::backoff::Backoff;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::Micros;
 use etcd_client::LeaseTimeToLiveOptions;
@@ -109,13 +110,8 @@ impl Leases {
     /// Returns when each of these leases ends. If the cluster does not answer, retries for up to `limit`, because the
     /// caller holds events that the watch will not send again.
     pub async fn ends_within(&self, leases: &BTreeSet<i64>, limit: Duration) -> Result<HashMap<i64, LeaseEnd>> {
-        let begun = Instant::now();
-        loop {
-            match self.ends(leases).await {
-                Err(error) if error.fault() == Fault::Transient && begun.elapsed() < limit => sleep(RETRY_PAUSE).await,
-                ends => return ends,
-            }
-        }
+        let should_retry = |ends: &Result<_>| ends.as_ref().is_err_and(|error| error.fault() == Fault::Transient);
+        Backoff::new(RETRY_PAUSE, RETRY_PAUSE).within(limit).retry(|| self.ends(leases), should_retry).await
     }
 
     /// Returns when each of these leases ends. Asks the cluster only if there is no valid cached answer.

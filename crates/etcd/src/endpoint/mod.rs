@@ -23,6 +23,7 @@ pub(crate) fn sink(settings: &EtcdSettings, pipeline: &PipelineOptions<'_>) -> R
     let (sink, store) = (Arc::new(EtcdSink::new(&prefix.cluster)), Arc::new(EtcdStore::new(&prefix.cluster)));
     let limit = "1.5 MiB, unless `etcd_max_client_msg_size_bytes` names the --max-request-bytes of the cluster";
     Ok(SinkEndpoint {
+        control: Some(Arc::new(prefix.cluster.clone())),
         part: prefix.cluster.options().prefix.clone(),
         capacity: Some(Capacity { limit, largest: sink.records().largest(), write_units: None }),
         inspector: Arc::new(prefix),

@@ -10,11 +10,13 @@ mod writer;
 use std::sync::Arc;
 
 use driftless_core::conditional::{Claimed, ConditionalSink, Neighbours, Records, StoredStream, Target};
+use driftless_core::control::ControlStore;
 use driftless_core::convert::Largest;
 use driftless_core::error::Result;
 use driftless_core::ledger::Takeover;
-use driftless_core::model::{Checkpoint, Claim, Layout, PipelineId, Table};
+use driftless_core::model::{Checkpoint, Claim, Layout, PipelineId, PipelineRecord, Table, document};
 use driftless_core::sink::Limits;
+use driftless_core::source::Fut;
 use etcd_client::{Compare, CompareOp, DeleteOptions, GetOptions, Txn, TxnOp};
 
 use crate::connect::Cluster;
@@ -22,7 +24,7 @@ use crate::grant::Grants;
 use crate::layout::Keys;
 use crate::lease_repair::RepairedTerm;
 use crate::ledger::{
-    Lane, LaneNames, Names, Own, SLOTS, Stream, {self},
+    Lane, LaneNames, Names, Own, SLOTS, {self},
 };
 use crate::limits::{MeasuredLimits, limits};
 use crate::read::ranges;
@@ -84,12 +86,12 @@ impl Records for Prefix {
         let attempt = format!("read the record of pipeline {stream}");
         let names = Names::new(stream);
         let lanes = TxnOp::get(names.lanes(), Some(GetOptions::new().with_prefix()));
-        let txn = Txn::new().and_then([TxnOp::get(names.stream(), None), TxnOp::get(names.base(), None), lanes]);
+        let txn = Txn::new().and_then([TxnOp::get(names.stream(), None), lanes]);
         let answer = self.cluster.ask(&attempt, |live| live.txn(txn.clone())).await?;
         let mut found = ranges(answer).into_iter();
         let mut next = || found.next().unwrap_or_default();
-        let (record, base, lanes) = (next().pop(), next().pop(), next());
-        names.read(record, base, lanes).map_err(|error| error.during(&attempt))
+        let (manifest, lanes) = (next().pop(), next());
+        manifest.map(|manifest| names.read(&manifest, &lanes)).transpose().map_err(|error| error.during(&attempt))
     }
 
     async fn neighbours(&self, stream: &PipelineId) -> Result<Neighbours<i64>> {
@@ -100,11 +102,11 @@ impl Records for Prefix {
         let (options, ours) = (self.cluster.options(), Names::new(stream).stream());
         let here = span(options.layout, &options.prefix);
         let mut streams = Vec::new();
-        let marks = Names::new(&PipelineId::new("!")).stream();
-        for row in answer.0.kvs.iter().filter(|row| row.key != ours && !row.key.starts_with(&marks)) {
-            let other = ledger::read_stream(&row.value).map_err(|error| error.during(attempt))?;
-            let layout = if other.layout.starts_with("raw ") { Layout::Raw } else { Layout::Teleport };
-            let there = span(layout, &other.prefix);
+
+        for row in answer.0.kvs.iter().filter(|row| row.key != ours) {
+            let other = PipelineRecord::from_manifest(&row.value).map_err(|error| error.during(attempt))?;
+            let layout = if other.scope.layout.starts_with("raw ") { Layout::Raw } else { Layout::Teleport };
+            let there = span(layout, &other.target);
             let before = |end: &[u8], first: &[u8]| end != b"\0" && end <= first;
             if !before(&here.1, &there.0) && !before(&there.1, &here.0) {
                 let name = row.key.strip_prefix(&ledger::streams()[..]).unwrap_or_default();
@@ -128,10 +130,8 @@ impl Records for Prefix {
         known: Option<StoredStream<Own>>,
         alone: Option<i64>,
     ) -> Result<Option<Claimed<EtcdLane>>> {
-        let division = known.as_ref().map_or(0, |known| known.own.division) + u64::from(takeover.divides);
-        let lane = Names::new(&claim.stream).lane(division, claim.lane);
-        let stream = Stream::after(claim, &takeover, &self.cluster.options().prefix, division);
-        let txn = claim_txn(claim, &takeover, known.as_ref(), alone, &stream, &lane)?;
+        let lane = Names::new(&claim.stream).lane(takeover.record.floor, claim.lane);
+        let txn = claim_txn(claim, &takeover, known.as_ref(), alone, &lane)?;
         let Some(answer) = self.cluster.write(&claim.to_string(), txn).await? else { return Ok(None) };
         let rows = ranges(answer).pop().unwrap_or_default();
         let found = Lane::read(&lane, &rows).map_err(|error| error.during(claim))?;
@@ -141,7 +141,7 @@ impl Records for Prefix {
 
     async fn heartbeat(&self, stream: &PipelineId, lane: u16, known: &StoredStream<Own>) -> Result<()> {
         let Some(found) = known.record.lanes.get(usize::from(lane)) else { return Ok(()) };
-        let names = Names::new(stream).lane(known.own.division, lane);
+        let names = Names::new(stream).lane(known.record.floor, lane);
         let txn = Txn::new()
             .when([Compare::value(names.epoch(), CompareOp::Equal, ledger::text(found.epoch))])
             .and_then([TxnOp::put(names.heartbeat(), format!("{} {}", found.epoch, found.heartbeat + 1), None)]);
@@ -153,7 +153,7 @@ impl Records for Prefix {
         let lanes = TxnOp::delete(names.lanes(), Some(DeleteOptions::new().with_prefix()));
         let txn = Txn::new()
             .when([Compare::mod_revision(names.stream(), CompareOp::Equal, known.own.revision)])
-            .and_then([TxnOp::delete(names.stream(), None), TxnOp::delete(names.base(), None), lanes]);
+            .and_then([TxnOp::delete(names.stream(), None), lanes]);
         Ok(self.cluster.write(&format!("forget pipeline {stream}"), txn).await?.is_some())
     }
 
@@ -166,13 +166,13 @@ impl Records for Prefix {
     }
 }
 
-/// Builds the transaction of a claim. It writes the record `stream`, and its last operation reads the keys of `lane`.
+/// Builds the transaction of a claim. It writes the manifest, and its last operation reads the keys of `lane`.
 fn claim_txn(
     claim: &Claim,
     takeover: &Takeover,
     known: Option<&StoredStream<Own>>,
     alone: Option<i64>,
-    stream: &Stream,
+
     lane: &LaneNames,
 ) -> Result<Txn> {
     let names = Names::new(&claim.stream);
@@ -183,29 +183,24 @@ fn claim_txn(
     // This condition holds only if no stream was created or claimed after `revision`.
     let unchanged = |revision| Compare::mod_revision(ledger::streams(), CompareOp::Less, revision + 1).with_prefix();
     compares.extend(alone.map(unchanged));
-    let is_at = |lane: &LaneNames, number| Compare::value(lane.number(), CompareOp::Equal, ledger::text(number));
-    let idle = takeover.lane.as_ref().filter(|_| claim.seen_commit.is_some());
-    compares.extend(idle.map(|found| is_at(lane, found.number)));
-    let mut ops = vec![TxnOp::put(names.stream(), ledger::json(stream)?, None)];
-    let mut start = Checkpoint::default();
-    if let Some(known) = known {
-        let lanes = &known.record.lanes;
-        start = lanes.get(usize::from(claim.lane)).map(|lane| lane.checkpoint.clone()).unwrap_or_default();
-        if takeover.divides {
-            for (number, lane) in (0..).zip(lanes).filter(|(_, lane)| lane.epoch > 0) {
-                compares.push(is_at(&names.lane(known.own.division, number), lane.number));
-            }
-            start = known.record.frontier();
-            ops.push(TxnOp::put(names.base(), ledger::whole(&start)?, None));
-            let old = [&names.lanes()[..], format!("{}/", known.own.division).as_bytes()].concat();
-            ops.push(TxnOp::delete(old, Some(DeleteOptions::new().with_prefix())));
-        }
+    if let Some((known, number)) = known.zip(claim.seen_commit)
+        && known.record.lanes.get(usize::from(claim.lane)).is_some_and(|lane| lane.epoch > 0)
+    {
+        let idle = names.lane(known.record.floor, claim.lane);
+        compares.push(Compare::value(idle.number(), CompareOp::Equal, ledger::text(number)));
     }
-    ops.push(TxnOp::put(lane.epoch(), ledger::text(takeover.epoch), None));
-    if takeover.lane.is_none() {
+    let mut ops = vec![TxnOp::put(names.stream(), takeover.record.manifest(), None)];
+    if let Some(known) = known.filter(|_| takeover.resets) {
+        let old = [&names.lanes()[..], format!("{}/", known.record.floor).as_bytes()].concat();
+        ops.push(TxnOp::delete(old, Some(DeleteOptions::new().with_prefix())));
+    }
+    ops.push(TxnOp::put(lane.epoch(), ledger::text(takeover.lane.epoch), None));
+    if takeover.creates {
         ops.push(TxnOp::put(lane.number(), ledger::text(0), None));
         for slot in 0..SLOTS {
-            ops.extend(ledger::slot(&start, slot)?.map(|value| TxnOp::put(lane.at(slot), value, None)));
+            ops.extend(
+                ledger::slot(&takeover.lane.checkpoint, slot)?.map(|value| TxnOp::put(lane.at(slot), value, None)),
+            );
         }
     }
     ops.push(TxnOp::get(lane.all(), Some(GetOptions::new().with_prefix())));
@@ -216,4 +211,25 @@ fn claim_txn(
 fn span(layout: Layout, prefix: &str) -> (Vec<u8>, Vec<u8>) {
     let keys = Keys::new(layout, prefix.as_bytes());
     (keys.first(b""), keys.end(b""))
+}
+
+impl ControlStore for Cluster {
+    fn load(&self) -> Fut<'_, Option<String>> {
+        Box::pin(async {
+            let key = ledger::control(&self.options().prefix);
+            let mut answer =
+                self.ask("read the control record", |live| live.get(key.clone(), GetOptions::new())).await?;
+            answer.0.kvs.pop().map(|row| String::from_utf8(row.value).map_err(|_| document::damaged())).transpose()
+        })
+    }
+
+    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool> {
+        let key = ledger::control(&self.options().prefix);
+        let unchanged = match seen {
+            Some(seen) => Compare::value(key.clone(), CompareOp::Equal, seen),
+            None => Compare::version(key.clone(), CompareOp::Equal, 0),
+        };
+        let txn = Txn::new().when([unchanged]).and_then([TxnOp::put(key, new, None)]);
+        Box::pin(async { Ok(self.write("write the control record", txn).await?.is_some()) })
+    }
 }

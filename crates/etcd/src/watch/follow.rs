@@ -300,29 +300,20 @@ impl Follower {
         self.send_batch().await?;
         self.ahead = ReadAhead::new(Instant::now());
         self.reader.cluster.forget(&self.link.live);
-        let (begun, cursor) = (Instant::now(), self.link.assembler.cursor());
-        let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
-        loop {
-            match Box::pin(reopen(&self.reader, self.cluster, cursor)).await {
-                Ok(link) => {
-                    // This machine may have been suspended, which stops its monotonic clock. So read all leases again.
-                    self.refresh.due.all(Instant::now());
-                    self.shared.set_watch_warning(link.watch_warning.clone());
-                    let now = Instant::now();
-                    self.health = Health::new(now, cursor, link.answering, link.reaching, self.timing());
-                    self.health.raise_target(now, *self.target.borrow());
-                    self.link = link;
-                    return Ok(());
-                }
-                Err(error) if error.fault() == Fault::Transient && begun.elapsed() < self.timing().limits.rewatch() => {
-                    if self.out.is_closed() {
-                        return Err(Error::stopped());
-                    }
-                    backoff.wait().await;
-                }
-                Err(error) => return Err(error),
-            }
-        }
+        let (reader, cluster, out, cursor) = (&self.reader, self.cluster, &self.out, self.link.assembler.cursor());
+        let backoff =
+            Backoff::new(Duration::from_millis(50), Duration::from_secs(1)).within(self.timing().limits.rewatch());
+        let should_retry =
+            |link: &Result<_>| link.as_ref().is_err_and(|error| error.fault() == Fault::Transient) && !out.is_closed();
+        let link = backoff.retry(|| Box::pin(reopen(reader, cluster, cursor)), should_retry).await?;
+        // This machine may have been suspended, which stops its monotonic clock. So read all leases again.
+        self.refresh.due.all(Instant::now());
+        self.shared.set_watch_warning(link.watch_warning.clone());
+        let now = Instant::now();
+        self.health = Health::new(now, cursor, link.answering, link.reaching, self.timing());
+        self.health.raise_target(now, *self.target.borrow());
+        self.link = link;
+        Ok(())
     }
 
     /// Adds the events of whole revisions to the stream.

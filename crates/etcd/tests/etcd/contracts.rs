@@ -26,6 +26,7 @@ fn rig_of(server: &'static Etcd, layout: Layout) -> Rig {
     Rig {
         source: Arc::new(EtcdSource::new(&cluster)),
         store: Arc::new(EtcdStore::new(&cluster)),
+        control: Some(Arc::new(copied.clone())),
         sink_store: Arc::new(EtcdStore::new(&copied)),
         sink: Arc::new(EtcdSink::new(&copied)),
         stream: PipelineId::new(copy.trim_matches('/')),

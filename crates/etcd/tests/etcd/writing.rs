@@ -44,7 +44,7 @@ impl Rig {
             stream: self.stream(),
             lane: 0,
             owner: Owner("test".into()),
-            scope: Scope { layout: "teleport sqlite etcd".into(), extent: "all".into(), lanes: 1 },
+            scope: Scope { layout: "teleport sqlite etcd".into(), extent: "all".into(), lanes: 1, history: None },
             seen_epoch,
             seen_commit: None,
             foreign: false,

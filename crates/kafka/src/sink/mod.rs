@@ -28,7 +28,7 @@ use crate::admin::{
 use crate::index::Index;
 use crate::sink::writer::{KafkaWriter, Transactions};
 use crate::state::{
-    LogPosition, State, Stream, TableId, {self},
+    LogPosition, State, TableId, TopicOwner, {self},
 };
 use crate::topic::{Metadata, Topic};
 
@@ -101,11 +101,11 @@ impl KafkaSink {
                 )));
             }
         }
-        let record = metadata.record(&claim.stream)?;
+        let record = metadata.record(&claim.stream);
         // An earlier claim of this process may have lost its response, and become visible only now.
         let own = record.iter().filter(|record| record.owner == claim.owner).flat_map(|record| &record.lanes).next();
         let claim = Claim { seen_epoch: own.map(|lane| lane.epoch).or(claim.seen_epoch), ..claim.clone() };
-        Takeover::of(&claim, record.as_ref().map(|record| (record, 0)), false)?;
+        Takeover::of(&claim, "", record.as_ref(), false)?;
         Ok(metadata)
     }
 
@@ -118,25 +118,18 @@ impl KafkaSink {
         let transactions = Transactions::begin(&self.topic, found.max_record, self.memory)?;
         // The previous owner is fenced now, so continue even if it has committed since `admit`.
         let mut state = self.topic.read()?.state.map(Arc::unwrap_or_clone).unwrap_or_default();
-        let before = state.record(&claim.stream)?;
-        let previous = admitted.record(&claim.stream)?.map(|record| record.owner);
+        let before = state.record(&claim.stream);
+        let previous = admitted.record(&claim.stream).map(|record| record.owner);
         if before.as_ref().is_some_and(|now| now.owner != claim.owner && Some(&now.owner) != previous.as_ref()) {
             return Err(Error::fenced(format!("cannot {claim}: another process has claimed it")));
         }
-        let mut lane = before.as_ref().and_then(|before| before.lanes.first().cloned()).unwrap_or_default();
-        lane.epoch += 1;
+        let seen_epoch = before.as_ref().map(|before| before.lanes[0].epoch);
+        let admitted = Claim { seen_epoch, seen_commit: None, ..claim.clone() };
+        let Takeover { record: manifest, mut lane, .. } = Takeover::of(&admitted, "", before.as_ref(), false)?;
         if self.renew_lineage(&mut state)? && !lane.checkpoint.is_empty() {
             lane.checkpoint.advance(&CheckpointEntry::Replaced.id(), &Position::End);
         }
-        state.stream = Some(Stream {
-            name: claim.stream.to_string(),
-            owner: claim.owner.0.clone(),
-            layout: claim.scope.layout.clone(),
-            extent: claim.scope.extent.clone(),
-            foreign: claim.foreign || before.is_some_and(|before| before.foreign),
-            epoch: lane.epoch,
-            ..Stream::default()
-        });
+        state.stream = Some(TopicOwner { name: claim.stream.to_string(), manifest, lane: lane.clone() });
         state.advance(lane.number, &lane.checkpoint);
         transactions.write_state(&state)?;
         self.index.note_committed(&state.ends);
@@ -149,7 +142,7 @@ impl KafkaSink {
     fn wait_until_visible(&self, stream: &PipelineId, epoch: u64) -> Result<()> {
         let begun = Instant::now();
         while begun.elapsed() < self.topic.timing().limits.broker {
-            let record = self.topic.read()?.record(stream)?;
+            let record = self.topic.read()?.record(stream);
             if record.is_some_and(|record| record.lanes.iter().all(|lane| lane.epoch >= epoch)) {
                 return Ok(());
             }
@@ -167,7 +160,7 @@ impl KafkaSink {
         let offsets = offsets.collect::<Result<Vec<_>>>()?;
         let new_name = || uuid::Uuid::new_v4().simple().to_string()[..12].to_owned();
         if state.identity.is_empty() {
-            (state.format, state.identity) = (PipelineRecord::FORMAT, new_name());
+            state.identity = new_name();
             state.contents = contents(self.catalog.layout, self.catalog.backend);
         } else if offsets.iter().enumerate().any(|(index, offsets)| state.has_lost(index, *offsets)) {
             let topic = options.topic.as_str();
@@ -187,7 +180,7 @@ impl KafkaSink {
     fn release(&self, stream: &PipelineId, seen: &PipelineRecord) -> Result<()> {
         let unclaimed = || {
             let metadata = self.topic.read()?;
-            let Some(now) = metadata.record(stream)? else { return Ok(None) };
+            let Some(now) = metadata.record(stream) else { return Ok(None) };
             ledger::refuse_if_claimed(stream, seen, &now).map(|()| metadata.state)
         };
         if unclaimed()?.is_none() {
@@ -206,7 +199,7 @@ impl Sink for KafkaSink {
     }
 
     fn inspect<'a>(&'a self, stream: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
-        Box::pin(async { self.topic.run(|topic| topic.read()).await?.record(stream) })
+        Box::pin(async { Ok(self.topic.run(|topic| topic.read()).await?.record(stream)) })
     }
 
     fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {

@@ -16,7 +16,7 @@ use driftless_core::convert::AUTH_SERVERS;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::ledger::CommitState;
 use driftless_core::model::{
-    Changes, CheckpointEntry, Commit, LaneRecord, Layout, Micros, Op, Position, Row, Slice, Table, shown,
+    Changes, CheckpointEntry, Commit, LaneRecord, Layout, Micros, Op, Position, Row, Slice, Table, document, shown,
 };
 use driftless_core::sink::Writer;
 use driftless_core::source::Fut;
@@ -157,8 +157,7 @@ impl Transactions {
 
     /// Adds `state` to the open transaction, and commits it.
     fn commit(&self, state: &State) -> Result<()> {
-        let value = serde_json::to_vec(state).map_err(|_| Error::bug("cannot encode the state of the topic"))?;
-        self.send_to_state_topic(state::STATE, &value)?;
+        self.send_to_state_topic(state::STATE, document::encode(state).as_bytes())?;
         self.flush()?;
         self.producer.commit_transaction(self.topic.timing().limits.request).map_err(|error| self.fault(&error))
     }

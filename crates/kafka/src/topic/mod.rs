@@ -124,8 +124,8 @@ pub(crate) struct Metadata {
 
 impl Metadata {
     /// Returns the record of `stream`; `None` if `stream` does not write this topic.
-    pub(crate) fn record(&self, stream: &PipelineId) -> Result<Option<PipelineRecord>> {
-        self.state.as_ref().map_or(Ok(None), |state| state.record(stream))
+    pub(crate) fn record(&self, stream: &PipelineId) -> Option<PipelineRecord> {
+        self.state.as_ref()?.record(stream)
     }
 }
 

@@ -170,16 +170,11 @@ impl Requests {
     async fn send(&self, attempt: &str, method: Method, query: &[(&str, &str)], body: &str) -> Result<String> {
         let query = query.iter().map(|(key, value)| format!("{key}={}", utf8_percent_encode(value, ESCAPED)));
         let uri = format!("{}?{}", self.url, query.collect::<Vec<_>>().join("&"));
-        let (mut backoff, begun) = (Backoff::new(Duration::from_millis(100), MAX_PAUSE), tokio::time::Instant::now());
-        for _ in 0..retries().max_retries {
-            match self.send_once(attempt, &method, uri.trim_end_matches('?'), body).await {
-                Err(error) if error.fault().is_transient() && begun.elapsed() < retries().retry_timeout => {
-                    backoff.wait().await
-                }
-                answer => return answer,
-            }
-        }
-        self.send_once(attempt, &method, uri.trim_end_matches('?'), body).await
+        let backoff = Backoff::new(Duration::from_millis(100), MAX_PAUSE)
+            .tries(retries().max_retries as u32 + 1)
+            .within(retries().retry_timeout);
+        let send = || self.send_once(attempt, &method, uri.trim_end_matches('?'), body);
+        backoff.retry(send, |answer| answer.as_ref().is_err_and(|error| error.fault().is_transient())).await
     }
 
     async fn send_once(&self, attempt: &str, method: &Method, uri: &str, body: &str) -> Result<String> {

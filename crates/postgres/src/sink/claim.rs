@@ -14,12 +14,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::ledger::{LaneState, refuse_other_layout};
+use driftless_core::ledger::{Takeover, refuse_neighbours};
 use driftless_core::model::{Checkpoint, Claim, LaneRecord, Layout, PipelineRecord};
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use super::{heartbeat, ledger, ownership};
+use super::{heartbeat, ledger};
 use crate::conn::translate;
 use crate::writer::destination::Destination;
 use crate::writer::fence::{HOLD, end_sessions};
@@ -39,11 +39,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Claims one lane of a stream: see [`driftless_core::sink::Sink::claim`].
 pub async fn claim(destination: &Arc<Destination>, claim: &Claim) -> Result<(LaneRecord, Lane)> {
     let session = Session::open(destination).await?;
-    if let Some(record) = ledger::inspect(&session.client, &claim.stream).await? {
-        refuse_other_layout(claim, &record.scope.layout)?;
-    }
-    create_tables(&session, destination.layout).await?;
-    let (record, foreign) = raise_epoch(&session, destination.layout, claim).await?;
+    let Takeover { lane: record, record: PipelineRecord { foreign, .. }, .. } =
+        raise_epoch(&session, destination.layout, claim).await?;
     tracing::debug!(pipeline = %claim.stream, lane = claim.lane, epoch = record.epoch, "claimed");
     warn_about_settings(&session, destination.layout);
     let lane = Lane::new(destination, claim, foreign, session, &record);
@@ -98,137 +95,120 @@ async fn create_tables(session: &Session, layout: Layout) -> Result<()> {
     Ok(())
 }
 
-/// A lane's row in `driftless.lane`, as a claim finds it.
-struct LaneRow {
-    epoch: i64,
-    number: i64,
-    open: bool,
-    /// Whether the row names the database session of the lane's previous owner.
-    has_session: bool,
+/// Decides what `claim` changes. `known` is the stream's record. Changes nothing.
+///
+/// # Errors
+/// Those of [`Takeover::of`]. Config, if the stream is new, and another one writes to the same table `kv`.
+pub async fn decide(
+    session: &Session,
+    layout: Layout,
+    claim: &Claim,
+    known: Option<&PipelineRecord>,
+) -> Result<Takeover> {
+    let target = if layout == Layout::Raw { String::new() } else { crate::ddl::qualified(&session.schema, "kv") };
+    if layout != Layout::Raw && known.is_none() && ledger::is_complete(&session.client).await? {
+        let text = "select name from driftless.pipeline where manifest->>'target' = $1";
+        let writers: Vec<String> =
+            session.client.query_scalar(text, &[&target]).await.map_err(|error| translate(&error, claim))?;
+        refuse_neighbours(claim, &format!("table {target} of the destination"), writers)?;
+    }
+    // A later claim may have the flag only because of another stream, which need not stay; see `ledger::inspect`.
+    Takeover::of(&Claim { foreign: claim.foreign && known.is_none(), ..claim.clone() }, &target, known, false)
 }
 
-async fn raise_epoch(session: &Session, layout: Layout, claim: &Claim) -> Result<(LaneRecord, bool)> {
-    let client = &session.client;
-    let (stream, lane) = (claim.stream.as_str(), i32::from(claim.lane));
+async fn raise_epoch(session: &Session, layout: Layout, claim: &Claim) -> Result<Takeover> {
+    let (client, begun) = (&session.client, Instant::now());
     let broken = |error| translate(&error, claim);
-    let begun = Instant::now();
     loop {
-        let found = read_lane_row(client, claim, false).await.map_err(broken)?;
-        admit(claim, found.as_ref())?;
+        let known = ledger::inspect(client, &claim.stream).await?;
+        let expected = decide(session, layout, claim, known.as_ref()).await?;
+        create_tables(session, layout).await?;
         // Do this before taking the lock: the previous owner may hold it in a transaction that never ends.
-        if let Some(found) = found {
-            end_sessions(client, stream, Some((lane, found.epoch))).await?;
-        }
+        end_previous_sessions(client, claim, &expected).await?;
         client.batch_execute(BEGIN).await.map_err(broken)?;
-        let taken = try_under_lock(session, layout, claim).await;
-        let end = if matches!(taken, Ok(Some(_))) { "commit" } else { "rollback" };
-        client.batch_execute(end).await.map_err(broken)?;
-        if let Some(taken) = taken? {
-            client.execute(heartbeat::DELETE_OLDER, &[&stream, &lane]).await.map_err(broken)?;
-            return Ok(taken);
-        }
-        if begun.elapsed() > TIMEOUT {
-            return Err(Error::transient("another session keeps the lane's record locked").during(claim));
+        let taken = under_lock(session, layout, claim).await;
+        client.batch_execute(if taken.is_ok() { "commit" } else { "rollback" }).await.map_err(broken)?;
+        match taken {
+            Ok(taken) => {
+                let (stream, lane) = (claim.stream.as_str(), i32::from(claim.lane));
+                client.execute(heartbeat::DELETE_OLDER, &[&stream, &lane]).await.map_err(broken)?;
+                return Ok(taken);
+            }
+            Err(error) if error.code() != Some(SqlState::LOCK_NOT_AVAILABLE.code()) => return Err(error),
+            Err(_) if begun.elapsed() > TIMEOUT => {
+                return Err(Error::transient("another session keeps the lane's record locked").during(claim));
+            }
+            Err(_) => {}
         }
     }
 }
 
-/// Does the part of a claim that needs the locks. Returns `None` if another session keeps one of the locks.
-async fn try_under_lock(session: &Session, layout: Layout, claim: &Claim) -> Result<Option<(LaneRecord, bool)>> {
-    let client = &session.client;
-    let (stream, lane) = (claim.stream.as_str(), i32::from(claim.lane));
+/// Ends the sessions of the writers that `takeover` fences.
+async fn end_previous_sessions(client: &Client, claim: &Claim, takeover: &Takeover) -> Result<()> {
+    let lane = (!takeover.resets).then(|| (i32::from(claim.lane), (takeover.lane.epoch - 1).cast_signed()));
+    if takeover.creates && !takeover.resets { Ok(()) } else { end_sessions(client, claim.stream.as_str(), lane).await }
+}
+
+/// Does the part of a claim that needs the locks.
+async fn under_lock(session: &Session, layout: Layout, claim: &Claim) -> Result<Takeover> {
+    let (client, stream) = (&session.client, claim.stream.as_str());
     let broken = |error| translate(&error, claim);
-    match client.query(LOCK, &[&stream]).await {
-        Err(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) => return Ok(None),
-        other => drop(other.map_err(broken)?),
+    client.query(LOCK, &[&stream]).await.map_err(broken)?;
+    let text = "select from driftless.lane where stream = $1 and lane = $2 for update";
+    client.query(text, &[&stream, &i32::from(claim.lane)]).await.map_err(broken)?;
+    let known = ledger::read(client, &claim.stream).await?;
+    if known.is_none() {
+        // Of two new streams for one table, the second must see the first.
+        client.query(LOCK, &[&""]).await.map_err(broken)?;
     }
-    let record = ledger::read(client, &claim.stream).await?;
-    if let Some(record) = &record {
-        refuse_other_layout(claim, &record.scope.layout)?;
-    }
-    let resized = record.as_ref().filter(|record| record.scope.lanes != claim.scope.lanes);
-    let text = "insert into driftless.lane (stream, lane) select $1, l from generate_series(0, $2::int - 1) l \
-        on conflict do nothing";
-    client.execute(text, &[&stream, &i32::from(claim.scope.lanes)]).await.map_err(broken)?;
-    if resized.is_some() {
-        end_sessions(client, stream, None).await?;
-    }
-    let found = match read_lane_row(client, claim, true).await {
-        Err(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) => return Ok(None),
-        other => other.map_err(broken)?,
-    };
-    admit(claim, found.as_ref())?;
-    let found = found.ok_or_else(|| Error::bug("cannot claim a lane: its row is missing after the insert"))?;
-    if found.has_session {
-        // The previous owner may have opened a new session after the first call of `end_sessions`.
-        end_sessions(client, stream, Some((lane, found.epoch))).await?;
-    }
-    let (epoch, number) = (unsigned(found.epoch + 1)?, unsigned(found.number)?);
-    let own = record.as_ref().and_then(|record| record.lanes.get(usize::from(claim.lane)));
-    let checkpoint = match resized {
-        Some(record) => change_lane_count(client, claim, record).await?,
-        None => own.map(|lane| lane.checkpoint.clone()).unwrap_or_default(),
-    };
-    if layout == Layout::Teleport
-        && !claim.stream.is_mark()
-        && !ownership::take_table(session, claim, record.is_some()).await?
-    {
-        return Ok(None);
-    }
-    let foreign = record_claim(client, claim, found.epoch + 1).await.map_err(broken)?;
-    Ok(Some((LaneRecord { epoch, number, heartbeat: 0, checkpoint }, foreign)))
+    let takeover = decide(session, layout, claim, known.as_ref()).await?;
+    // The previous owner may have opened a new session in the meantime.
+    end_previous_sessions(client, claim, &takeover).await?;
+    record_claim(client, claim, &takeover).await.map_err(broken)?;
+    Ok(takeover)
 }
 
-async fn read_lane_row(client: &Client, claim: &Claim, lock: bool) -> Result<Option<LaneRow>, tokio_postgres::Error> {
-    let text = "select epoch, number, open, backend_pid, backend_start::text from driftless.lane where stream = $1 and lane = $2";
-    let text = if lock { format!("{text} for update") } else { text.to_owned() };
-    let row = client.query_opt(&text, &[&claim.stream.as_str(), &i32::from(claim.lane)]).await?;
-    let Some(row) = row else { return Ok(None) };
-    let (pid, started): (Option<i32>, Option<String>) = (row.try_get(3)?, row.try_get(4)?);
-    let has_session = pid.is_some() && started.is_some();
-    Ok(Some(LaneRow { epoch: row.try_get(0)?, number: row.try_get(1)?, open: row.try_get(2)?, has_session }))
-}
-
-/// Refuses the claim if the lane has changed since the claiming process read its record.
-fn admit(claim: &Claim, found: Option<&LaneRow>) -> Result<()> {
-    let state = match found {
-        None => LaneState::Missing,
-        // A change of the lane count closes all lanes. A closed lane counts as new for a process that has not seen it
-        // before.
-        Some(found) if !found.open && claim.seen_epoch.unwrap_or(0) == 0 => LaneState::New,
-        Some(found) => LaneState::Claimed { epoch: unsigned(found.epoch)?, number: unsigned(found.number)? },
-    };
-    driftless_core::ledger::admit(claim, state)
-}
-
-/// Changes the number of lanes. Each new lane starts at the frontier, the checkpoint that all old lanes have reached. A
-/// new lane has no owner (`open` is false) until it is claimed. Returns the frontier.
-async fn change_lane_count(client: &Client, claim: &Claim, record: &PipelineRecord) -> Result<Checkpoint> {
-    let broken = |error| translate(&error, format!("change the number of lanes of pipeline {}", claim.stream));
-    let frontier = record.frontier();
-    let text = "update driftless.lane set open = false where stream = $1";
-    client.execute(text, &[&claim.stream.as_str()]).await.map_err(broken)?;
-    ledger::reset_positions(client, &claim.stream, claim.scope.lanes, &frontier).await?;
-    Ok(frontier)
-}
-
-/// Records the claim under the new epoch. Returns whether the destination held data from elsewhere at the stream's
-/// first claim, see [`Claim::foreign`].
-async fn record_claim(client: &Client, claim: &Claim, epoch: i64) -> Result<bool, tokio_postgres::Error> {
-    let (stream, scope) = (claim.stream.as_str(), &claim.scope);
-    let (lane, lanes) = (i32::from(claim.lane), i32::from(scope.lanes));
+/// Stores `takeover`, and registers this session as the lane's writer.
+async fn record_claim(client: &Client, claim: &Claim, takeover: &Takeover) -> Result<(), tokio_postgres::Error> {
+    let (stream, lane, epoch) = (claim.stream.as_str(), i32::from(claim.lane), takeover.lane.epoch.cast_signed());
+    if takeover.resets {
+        ledger::delete_lanes(client, stream).await?;
+    }
     client.execute(heartbeat::INSERT, &[&stream, &lane, &epoch]).await?;
     let text = format!(
-        "update driftless.lane set epoch = epoch + 1, open = true, refreshed = now(), \
-         backend_pid = pg_backend_pid(), \
-         backend_start = (select backend_start from pg_stat_activity where pid = pg_backend_pid()) \
-         where stream = $1::text and lane = $2::int returning {HOLD}"
+        "insert into driftless.lane (stream, lane, epoch, backend_pid) values ($1::text, $2::int, $3, pg_backend_pid()) \
+         on conflict (stream, lane) do update set epoch = $3, backend_pid = pg_backend_pid(), refreshed = now() \
+         returning {HOLD}"
     );
-    client.execute(&text, &[&stream, &lane]).await?;
-    let text = "insert into driftless.stream (name, format, owner, layout, extent, lanes, foreign_data) \
-        values ($1, $2, $3, $4, $5, $6, $7) on conflict (name) do update set owner = excluded.owner, \
-        extent = excluded.extent, lanes = excluded.lanes, refreshed = now() returning foreign_data";
-    let format = i32::try_from(PipelineRecord::FORMAT).unwrap_or_default();
-    let (owner, layout, extent) = (&claim.owner.0, &scope.layout, &scope.extent);
-    client.query_one_scalar(text, &[&stream, &format, owner, layout, extent, &lanes, &claim.foreign]).await
+    client.execute(&text, &[&stream, &lane, &epoch]).await?;
+    if takeover.creates {
+        for (partition, position) in takeover.lane.checkpoint.iter() {
+            let text = "insert into driftless.position (stream, lane, partition, position) values ($1, $2, $3, $4)";
+            client.execute(text, &[&stream, &lane, &partition.as_str(), &position.to_string()]).await?;
+        }
+    }
+    let text = "insert into driftless.pipeline values ($1, $2::text::json) \
+        on conflict (name) do update set manifest = excluded.manifest";
+    client.execute(text, &[&stream, &takeover.record.manifest()]).await.map(drop)
+}
+
+/// Replaces the control record: see [`driftless_core::control::ControlStore::swap`].
+pub async fn swap_control(destination: &Destination, seen: Option<&str>, new: &str) -> Result<bool> {
+    let session = Session::open(destination).await?;
+    let (client, broken) = (&session.client, |error| translate(&error, "write the control record"));
+    client.batch_execute(BEGIN).await.map_err(broken)?;
+    // With this lock, `forget` cannot drop the schema in the meantime.
+    client.query(LOCK, &[&""]).await.map_err(broken)?;
+    if !ledger::is_complete(client).await? {
+        client.batch_execute(ledger::CREATE).await.map_err(broken)?;
+    }
+    let written = match seen {
+        Some(seen) => {
+            client.execute("update driftless.control set record = $1 where record = $2", &[&new, &seen]).await
+        }
+        None => client.execute("insert into driftless.control values (1, $1) on conflict do nothing", &[&new]).await,
+    };
+    let is_written = written.map_err(broken)? == 1;
+    client.batch_execute(if is_written { "commit" } else { "rollback" }).await.map_err(broken)?;
+    Ok(is_written)
 }

@@ -14,15 +14,8 @@ use crate::conn::translate;
 use crate::writer::destination::Destination;
 use crate::writer::session::Session;
 
-const DELETES: [&str; 5] = [
-    "delete from driftless.position where stream = $1",
-    "delete from driftless.position where stream = '!held' and position = $1",
-    "delete from driftless.beat where stream = $1",
-    "delete from driftless.lane where stream = $1",
-    "delete from driftless.stream where name = $1",
-];
 const MAY_DROP_SCHEMA: &str = "\
-    select not exists (select from driftless.stream) and not exists (select from driftless.lane) \
+    select not exists (select from driftless.pipeline) and not exists (select from driftless.control) \
     and not exists (select from driftless.made_table where not settled) \
     and has_database_privilege(current_database(), 'create') \
     and exists (select from pg_namespace where nspname = 'driftless' and pg_has_role(nspowner, 'usage'))";
@@ -52,9 +45,8 @@ async fn remove(client: &Client, stream: &PipelineId, seen: &PipelineRecord) -> 
     if let Some(record) = ledger::read(client, stream).await? {
         refuse_if_claimed(stream, seen, &record)?;
     }
-    for text in DELETES {
-        client.execute(text, &[&stream.as_str()]).await.map_err(broken)?;
-    }
+    ledger::delete_lanes(client, stream.as_str()).await.map_err(broken)?;
+    client.execute("delete from driftless.pipeline where name = $1", &[&stream.as_str()]).await.map_err(broken)?;
     if client.query_one_scalar::<bool, _>(MAY_DROP_SCHEMA, &[]).await.map_err(broken)? {
         client.batch_execute("drop schema driftless cascade").await.map_err(broken)?;
     }

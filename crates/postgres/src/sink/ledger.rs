@@ -2,16 +2,14 @@
 //!
 //! | table | one row per | holds |
 //! |---|---|---|
-//! | `stream` | stream | owner, scope, format of the records |
+//! | `control` | database | the control record |
+//! | `pipeline` | pipeline | the manifest |
 //! | `lane` | lane | epoch, number of the last commit, the server process that may have a commit in flight |
-//! | `position` | lane and partition | the position that the lane has reached, as text; see [`super::ownership`] |
+//! | `position` | lane and partition | the position that the lane has reached, as text |
 //! | `made_table` | table that driftless created | whether its keys and indexes are built |
 //! | `beat` | lane and epoch | heartbeats of the owner while no commit lands, see [`super::heartbeat`] |
-//!
-//! If `open` is false, the lane has no owner: the number of lanes has changed, and no process has claimed it since.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::ledger::refuse_other_format;
 use driftless_core::model::{Checkpoint, LaneRecord, Owner, PartitionId, PipelineId, PipelineRecord, Scope};
 use tokio_postgres::Client;
 
@@ -23,11 +21,10 @@ use crate::writer::session::{get, unsigned};
 /// `position`, so these tables have a low `fillfactor`.
 pub const CREATE: &str = "\
     do $make$ begin if to_regnamespace('driftless') is null then create schema driftless; end if; end $make$; \
-    create table if not exists driftless.stream (name text primary key, format int not null, owner text not null, \
-        layout text not null, extent text not null, lanes int not null, foreign_data boolean not null, \
-        refreshed timestamptz not null default now()); \
-    create table if not exists driftless.lane (stream text not null, lane int not null, epoch bigint not null default 0, \
-        number bigint not null default 0, open boolean not null default false, backend_pid int, backend_start timestamptz, \
+    create table if not exists driftless.control (id int primary key, record text not null); \
+    create table if not exists driftless.pipeline (name text primary key, manifest json not null); \
+    create table if not exists driftless.lane (stream text not null, lane int not null, epoch bigint not null, \
+        number bigint not null default 0, backend_pid int, \
         refreshed timestamptz not null default now(), primary key (stream, lane)) with (fillfactor = 20); \
     create table if not exists driftless.position (stream text not null, lane int not null, partition text not null, \
         position text not null, primary key (stream, lane, partition)) with (fillfactor = 50); \
@@ -36,7 +33,7 @@ pub const CREATE: &str = "\
         beat bigint not null default 0, primary key (stream, lane, epoch)) with (fillfactor = 20)";
 
 const PRESENT: &str = "\
-    select to_regclass('driftless.stream') is not null and to_regclass('driftless.lane') is not null \
+    select to_regclass('driftless.pipeline') is not null and to_regclass('driftless.lane') is not null \
     and to_regclass('driftless.position') is not null and to_regclass('driftless.made_table') is not null, \
     to_regclass('driftless.beat') is not null";
 
@@ -95,6 +92,11 @@ pub async fn inspect(client: &Client, stream: &PipelineId) -> Result<Option<Pipe
     }
     client.batch_execute(BEGIN_READ).await.map_err(broken)?;
     let mut record = read(client, stream).await?;
+    // Raw pipelines have no table of their own. Another one that began with `force` may have written into theirs.
+    if let Some(record) = record.as_mut().filter(|record| record.target.is_empty() && !record.foreign) {
+        let text = "select from driftless.pipeline where manifest->>'foreign' = 'true'";
+        record.foreign = !client.query_typed(text, &[]).await.map_err(broken)?.is_empty();
+    }
     if let Some(record) = record.as_mut().filter(|_| has_heartbeats) {
         let name = stream.as_str();
         let text = "select lane, epoch, beat from driftless.beat where stream = $1";
@@ -115,59 +117,43 @@ pub async fn inspect(client: &Client, stream: &PipelineId) -> Result<Option<Pipe
 pub async fn read(client: &Client, stream: &PipelineId) -> Result<Option<PipelineRecord>> {
     let broken = |error| translate(&error, format!("read the records of pipeline {stream}"));
     let name = stream.as_str();
-    // If another stream has `foreign_data` set, this stream counts as foreign too. The other stream was started with
-    // `force`, so it may have written into this stream's tables. Names that begin with `!` are marks of `promote`, not
-    // streams.
-    let text = "select format, owner, layout, extent, lanes, foreign_data or (layout like 'raw %' and exists \
-        (select from driftless.stream other where other.foreign_data and other.name not like '!%')) \
-        from driftless.stream where name = $1";
+    let text = "select manifest::text from driftless.pipeline where name = $1";
     let Some(row) = client.query_opt(text, &[&name]).await.map_err(broken)? else { return Ok(None) };
-    let (format, lanes): (i32, i32) = (get(&row, 0)?, get(&row, 4)?);
-    refuse_other_format(format)?;
-    let count = u16::try_from(lanes).ok().filter(|&count| count > 0).ok_or_else(|| {
-        Error::corrupt(format!("cannot read the records of pipeline {stream}: the number of lanes is invalid: {lanes}"))
-    })?;
-    let scope = Scope { layout: get(&row, 2)?, extent: get(&row, 3)?, lanes: count };
-    let mut record = PipelineRecord {
-        format: PipelineRecord::FORMAT,
-        owner: Owner(get(&row, 1)?),
-        scope,
-        foreign: get(&row, 5)?,
-        lanes: vec![LaneRecord::default(); usize::from(count)],
-    };
-    let text = "select lane, epoch, number from driftless.lane where stream = $1 and lane < $2";
-    for row in client.query(text, &[&name, &lanes]).await.map_err(broken)? {
-        let lane = lane_of(&mut record, get(&row, 0)?)?;
-        lane.epoch = unsigned(get(&row, 1)?)?;
-        lane.number = unsigned(get(&row, 2)?)?;
+    let record = PipelineRecord::from_manifest(get::<String>(&row, 0)?.as_bytes());
+    let mut record = record.map_err(|error| error.during(format!("read the record of pipeline {stream}")))?;
+    let text = "select lane, epoch, number from driftless.lane where stream = $1";
+    for row in client.query(text, &[&name]).await.map_err(broken)? {
+        let (epoch, number) = (unsigned(get(&row, 1)?)?, unsigned(get(&row, 2)?)?);
+        *record.lane_mut(get::<i32>(&row, 0)?)? = LaneRecord { epoch, number, ..LaneRecord::default() };
     }
-    let text = "select lane, partition, position from driftless.position where stream = $1 and lane < $2";
-    for row in client.query(text, &[&name, &lanes]).await.map_err(broken)? {
-        let (partition, position): (String, String) = (get(&row, 1)?, get(&row, 2)?);
-        lane_of(&mut record, get(&row, 0)?)?.checkpoint.advance(&PartitionId::new(partition), &position.parse()?);
+    let text = "select lane, partition, position from driftless.position where stream = $1";
+    for row in client.query(text, &[&name]).await.map_err(broken)? {
+        let (lane, partition, position): (i32, String, String) = (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
+        record.lane_mut(lane)?.checkpoint.advance(&PartitionId::new(partition), &position.parse()?);
     }
     Ok(Some(record))
 }
 
-fn lane_of(record: &mut PipelineRecord, lane: i32) -> Result<&mut LaneRecord> {
-    let index = usize::try_from(lane).ok();
-    index.and_then(|index| record.lanes.get_mut(index)).ok_or_else(|| {
-        Error::corrupt(format!(
-            "cannot read a pipeline's records: they name lane {lane}, which the stream does not have"
-        ))
-    })
+/// Deletes the records of all lanes of a stream, in the caller's transaction.
+pub async fn delete_lanes(client: &Client, stream: &str) -> Result<(), tokio_postgres::Error> {
+    // The lanes come first: a commit locks its lane before its positions.
+    for table in ["lane", "position", "beat"] {
+        client.execute(&format!("delete from driftless.{table} where stream = $1"), &[&stream]).await?;
+    }
+    Ok(())
 }
 
-/// Replaces all positions of a stream, in the caller's transaction: each of the lanes `0..lanes` gets the checkpoint
-/// `to`.
-pub async fn reset_positions(client: &Client, stream: &PipelineId, lanes: u16, to: &Checkpoint) -> Result<()> {
-    let broken = |error| translate(&error, format!("write the records of pipeline {stream}"));
-    let name = stream.as_str();
-    client.execute("delete from driftless.position where stream = $1", &[&name]).await.map_err(broken)?;
-    let partitions: Vec<&str> = to.iter().map(|(partition, _)| partition.as_str()).collect();
-    let positions: Vec<String> = to.iter().map(|(_, position)| position.to_string()).collect();
-    let text = "insert into driftless.position (stream, lane, partition, position) \
-        select $1, l, p, q from generate_series(0, $2::int - 1) l, unnest($3::text[], $4::text[]) as u(p, q)";
-    client.execute(text, &[&name, &i32::from(lanes), &partitions, &positions]).await.map_err(broken)?;
-    Ok(())
+/// Reads the control record: see [`driftless_core::control::ControlStore::load`].
+pub async fn load_control(client: &Client) -> Result<Option<String>> {
+    let broken = |error| translate(&error, "read the control record");
+    // A query of a missing table would put an error into the server's log every few seconds.
+    let exists = "select where to_regclass('driftless.control') is not null";
+    if client.query_typed(exists, &[]).await.map_err(broken)?.is_empty() {
+        return Ok(None);
+    }
+    let text = format!("{BEGIN_READ}; select record from driftless.control; commit");
+    Ok(client.simple_query(&text).await.map_err(broken)?.iter().find_map(|message| match message {
+        tokio_postgres::SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
+        _ => None,
+    }))
 }

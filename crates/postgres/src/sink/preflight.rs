@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use driftless_core::error::Result;
+use driftless_core::error::{Fault, Result};
 use driftless_core::model::{Claim, Finding, Layout, Table};
 
-use super::{build, dry_run, ledger, ownership, teleport};
+use super::{build, dry_run, ledger, teleport};
 use crate::conn::translate;
 use crate::kvrow;
 use crate::writer::destination::Destination;
@@ -24,13 +24,11 @@ pub async fn preflight(
     let timeout = session.client.batch_execute(locks::SET_READ_TIMEOUT).await;
     timeout.map_err(|error| translate(&error, "inspect the destination's tables"))?;
     let mut refused = Vec::new();
-    let admitted = match ledger::inspect(&session.client, &claim.stream).await? {
-        Some(record) => driftless_core::ledger::refuse_other_layout(claim, &record.scope.layout),
-        None if destination.layout == Layout::Raw => Ok(()),
-        None if ledger::is_complete(&session.client).await? => ownership::refuse_neighbours(&session, claim).await,
-        None => Ok(()),
-    };
-    if let Err(error) = admitted {
+    let known = ledger::inspect(&session.client, &claim.stream).await?;
+    // Only a claim cares whether the owner has restarted in the meantime.
+    if let Err(error) = super::claim::decide(&session, destination.layout, claim, known.as_ref()).await
+        && error.fault() != Fault::Fenced
+    {
         refused.push(Finding::of_error(&error));
     }
     if destination.layout == Layout::Raw {

@@ -15,10 +15,10 @@ const VERSION: i32 = 2;
 /// Takes the lock for creating Teleport's tables. The same lock guards the creation of driftless' own tables.
 const LOCK: &str = "select pg_advisory_xact_lock(hashtext('driftless'), hashtext(''))";
 
-/// Adds a mark to the checkpoint of every lane in the Teleport layout. The mark says that the table `kv` was replaced
-/// and its items are gone. If a lane writes to a `kv` in another schema, it gets the mark too, and resyncs needlessly.
+/// Records in the checkpoint of every lane that writes to table `$1` that the table was replaced.
 const REPLACED: &str = "insert into driftless.position (stream, lane, partition, position) \
-    select l.stream, l.lane, $2, $3 from driftless.lane l join driftless.stream s on s.name = l.stream where s.layout like $1 \
+    select l.stream, l.lane, $2, $3 from driftless.lane l join driftless.pipeline s on s.name = l.stream \
+    where s.manifest->>'target' = $1 \
     on conflict do nothing";
 
 /// Creates Teleport's tables, unless they exist. If `kv` is missing, the items that lanes have written earlier are
@@ -42,7 +42,7 @@ pub async fn create_tables(session: &Session) -> Result<()> {
             client.batch_execute(&statement).await.map_err(broken)?;
         }
         let (mark, end) = (CheckpointEntry::Replaced.id(), Position::End.to_string());
-        client.execute(REPLACED, &[&format!("{} %", Layout::Teleport), &mark.as_str(), &end]).await.map_err(broken)?;
+        client.execute(REPLACED, &[&ddl::qualified(schema, "kv"), &mark.as_str(), &end]).await.map_err(broken)?;
     }
     for statement in ddl::teleport_version(schema) {
         client.batch_execute(&statement).await.map_err(broken)?;

@@ -379,20 +379,19 @@ impl PgStore {
         const SQL: &str = "select coalesce(array_agg(distinct transactionid::text), '{}') from pg_catalog.pg_locks
             where locktype = 'transactionid' and mode = 'ExclusiveLock' and granted";
         let lease = self.sessions.take().await?;
-        let open_transactions = async || {
+        let open_transactions = || async {
             let failed = |error| translate(&error, "look up the open transactions");
             let rows = lease.client().query_typed(SQL, &[]).await.map_err(failed)?;
             rows.first().map_or_else(|| Ok(Vec::new()), |row| row.try_get::<_, Vec<String>>(0)).map_err(failed)
         };
-        let mut left = open_transactions().await?;
-        let mut backoff = Backoff::new(PAUSE.0, PAUSE.1);
-        let _waits = Waiting::on("open transactions of the source to end; pg_stat_activity lists them");
-        while !left.is_empty() {
-            backoff.wait().await;
-            let now = open_transactions().await?;
-            left.retain(|id| now.contains(id));
+        let first = open_transactions().await?;
+        if first.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        let _waits = Waiting::on("open transactions of the source to end; pg_stat_activity lists them");
+        let is_any_left =
+            |now: &Result<Vec<String>>| now.as_ref().is_ok_and(|now| first.iter().any(|id| now.contains(id)));
+        Backoff::new(PAUSE.0, PAUSE.1).retry(open_transactions, is_any_left).await.map(drop)
     }
 
     async fn freeze(&self) -> Result<Box<dyn Store>> {

@@ -24,18 +24,15 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// LIMIT: pause between two checks whether the session is gone.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Ends the sessions that hold the lane's lock. Also ends the session recorded in the lane's row, because earlier
-/// releases of driftless take no lock. Skips sessions that driftless' role may not end. Ends no session if the lane has
+/// Ends the sessions that hold the lane's lock.  Skips sessions that driftless' role may not end. Ends no session if the lane has
 /// a later epoch than the caller. Parameters: stream, lane, the caller's epoch.
 const END: &str = "\
     select pg_terminate_backend(a.pid) from pg_stat_activity a join pg_roles r on r.oid = a.usesysid \
     where a.pid <> pg_backend_pid() \
     and not exists (select from driftless.lane where stream = $1::text and lane = $2::int and epoch > $3::bigint) \
-    and (a.pid in (select pid from pg_locks where locktype = 'advisory' and objsubid = 2 and granted \
+    and a.pid in (select pid from pg_locks where locktype = 'advisory' and objsubid = 2 and granted \
             and database = (select oid from pg_database where datname = current_database()) \
             and classid = hashtext('driftless lane ' || $1::text)::oid and ($2::int is null or objid = $2::int::oid)) \
-        or exists (select from driftless.lane l where l.stream = $1::text and ($2::int is null or l.lane = $2::int) \
-            and l.backend_pid = a.pid and l.backend_start = a.backend_start)) \
     and (not r.rolsuper or (select rolsuper from pg_roles where rolname = current_user)) \
     and (pg_has_role(a.usesysid, 'usage') or pg_has_role('pg_signal_backend', 'usage'))";
 
@@ -46,9 +43,8 @@ pub const HOLD: &str = "pg_advisory_lock_shared(hashtext('driftless lane ' || $1
 /// Records this session's server process for the lane; returns the lane's commit number. Parameters: stream, lane,
 /// epoch.
 const RECORD: &str = "\
-    update driftless.lane set backend_pid = pg_backend_pid(), refreshed = now(), \
-        backend_start = (select backend_start from pg_stat_activity where pid = pg_backend_pid()) \
-    where stream = $1::text and lane = $2::int and epoch = $3 and open returning number";
+    update driftless.lane set backend_pid = pg_backend_pid(), refreshed = now() \
+    where stream = $1::text and lane = $2::int and epoch = $3 returning number";
 
 /// Ends the sessions that write for a lane, and waits until they are gone. `lane` is `(number, epoch)`, or `None` for
 /// all lanes. If the lane already has a later epoch than `epoch`, ends no session.

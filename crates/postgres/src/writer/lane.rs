@@ -448,7 +448,7 @@ impl Lane {
     async fn check_refused_commit(&mut self, number: u64) -> Result<()> {
         self.ready().await?;
         let Some(session) = &self.session else { return Err(fence::fenced(&self.stream, self.lane)) };
-        let text = "select number from driftless.lane where stream = $1 and lane = $2 and epoch = $3 and open";
+        let text = "select number from driftless.lane where stream = $1 and lane = $2 and epoch = $3";
         let found = session.client.query_opt_scalar(text, &[&self.stream, &self.lane, &self.epoch]).await;
         let found = found.map_err(|error| translate(&error, "read the lane's record"))?;
         self.number = unsigned(found.ok_or_else(|| fence::fenced(&self.stream, self.lane))?)?;

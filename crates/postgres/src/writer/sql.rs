@@ -178,7 +178,7 @@ pub fn copy(table: &str, columns: &[&str], form: Form) -> String {
 /// stream, lane, epoch, number, partitions to forget, partitions to write, and their positions.
 pub const ADVANCE: &str = "\
     with cas as (update driftless.lane set number = $4::bigint, refreshed = now() \
-        where stream = $1::text and lane = $2::int and epoch = $3::bigint and number = $4::bigint - 1 and open returning 1), \
+        where stream = $1::text and lane = $2::int and epoch = $3::bigint and number = $4::bigint - 1 returning 1), \
     gone as (delete from driftless.position \
         where stream = $1::text and lane = $2::int and partition = any($5::text[]) and partition <> all($6::text[]) and exists (select from cas)), \
     moved as (insert into driftless.position (stream, lane, partition, position) \
@@ -187,7 +187,7 @@ pub const ADVANCE: &str = "\
     select 1 / (select count(*) from cas)";
 
 /// Fails with a division by zero if the lane does not have this epoch. Parameters: stream, lane, epoch.
-pub const OWNED: &str = "select 1 / (select count(*) from driftless.lane where stream = $1::text and lane = $2::int and epoch = $3::bigint and open)";
+pub const OWNED: &str = "select 1 / (select count(*) from driftless.lane where stream = $1::text and lane = $2::int and epoch = $3::bigint)";
 
 /// Sets sequences to values, within their bounds. Skips a sequence that the destination lacks or the role may not set;
 /// `verify` finds these. Parameters: schemas, names and values.

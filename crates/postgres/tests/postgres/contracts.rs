@@ -66,6 +66,7 @@ async fn rig() -> Rig {
         source: Arc::new(PostgresSource::new(&source_options).unwrap()),
         store: Arc::new(PgStore::source(&endpoint, scope, Need::Scan)),
         sink: Arc::new(PgSink::new(&sink_options).unwrap()),
+        control: Some(Arc::new(PgSink::new(&sink_options).unwrap())),
         sink_store: Arc::new(PgStore::teleport_sink(&Endpoint::new(&sink_options).unwrap())),
         write: Box::new(move |all| run(source, &from, &writes(all))),
         held: <[u8]>::to_vec,

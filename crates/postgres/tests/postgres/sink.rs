@@ -42,7 +42,7 @@ fn claim(lane: u16, lanes: u16, seen_epoch: Option<u64>) -> Claim {
         stream: PipelineId::new(STREAM),
         lane,
         owner: Owner("owner".into()),
-        scope: Scope { layout: "test".into(), extent: "all".into(), lanes },
+        scope: Scope { layout: "test".into(), extent: "all".into(), lanes, history: None },
         seen_epoch,
         seen_commit: None,
         foreign: false,
@@ -198,10 +198,11 @@ async fn inspect_creates_nothing_and_a_claim_writes_readable_records() {
 
     let (record, _writer) = claimed(&sink, None).await;
     assert_eq!((record.epoch, record.number, record.checkpoint.len()), (1, 0, 0));
-    let row = "select name, format, owner, layout, extent, lanes, foreign_data from driftless.stream";
-    assert_eq!(server.psql(&database, row), "s|1|owner|test|all|1|f");
-    let row = "select stream, lane, epoch, number, open from driftless.lane";
-    assert_eq!(server.psql(&database, row), "s|0|1|0|t");
+    let row =
+        "select name, manifest->>'format', manifest->>'owner', manifest#>>'{scope,extent}' from driftless.pipeline";
+    assert_eq!(server.psql(&database, row), "s|2|owner|all");
+    let row = "select stream, lane, epoch, number from driftless.lane";
+    assert_eq!(server.psql(&database, row), "s|0|1|0");
 
     let known = sink.inspect(&PipelineId::new(STREAM)).await.unwrap().unwrap();
     assert_eq!(known.lanes, [record]);
@@ -495,9 +496,9 @@ async fn a_changed_layout_and_an_unknown_format_are_refused() {
     other.scope.layout = "another".into();
     let error = sink.claim(&other).await.err().unwrap();
     assert_eq!(error.fault(), Fault::Config, "{error}");
-    server.psql(&database, "update driftless.stream set format = 0");
+    server.psql(&database, "update driftless.pipeline set manifest = json_build_object('format', 0)");
     assert_eq!(sink.inspect(&PipelineId::new(STREAM)).await.unwrap_err().fault(), Fault::Config);
-    server.psql(&database, "update driftless.stream set format = 9");
+    server.psql(&database, "update driftless.pipeline set manifest = json_build_object('format', 9)");
     let error = sink.inspect(&PipelineId::new(STREAM)).await.unwrap_err();
     assert!(error.fault() == Fault::Config && error.to_string().contains("format 9"), "{error}");
     assert_eq!(sink.claim(&claim(0, 1, Some(1))).await.err().unwrap().fault(), Fault::Config);
@@ -529,10 +530,7 @@ async fn a_foreign_session_with_the_recorded_process_id_is_left_alone() {
     until("the other session is running", || !server.psql(&database, sleeps).is_empty());
     let pid = server.psql(&database, sleeps);
     // As after a restart of the server, which assigns process ids from the beginning again.
-    server.psql(
-        &database,
-        &format!("update driftless.lane set backend_pid = {pid}, backend_start = now() - interval '1 day'"),
-    );
+    server.psql(&database, &format!("update driftless.lane set backend_pid = {pid}"));
     let (record, _writer) = claimed(&sink, Some(1)).await;
     assert_eq!(record.epoch, 2);
     assert_eq!(server.psql(&database, sleeps), pid);
@@ -579,34 +577,6 @@ async fn a_destination_that_lost_commits_restarts_the_lane() {
     server.psql(&database, "update driftless.lane set number = 1");
     let error = error_of_a_new_session(&mut writer, server, &database, &table).await;
     assert_eq!(error.fault(), Fault::StageLost, "{error}");
-}
-
-#[tokio::test]
-async fn a_new_lane_count_starts_at_the_frontier() {
-    let (server, database, table) = plain_table();
-    let sink = raw_sink(server, &database);
-    let (_, mut first) = sink.claim(&claim(0, 2, None)).await.unwrap();
-    let (_, mut second) = sink.claim(&claim(1, 2, None)).await.unwrap();
-    first.commit(commit(1, vec![])).await.unwrap();
-    first.commit(commit(2, vec![])).await.unwrap();
-    second.commit(commit(1, vec![])).await.unwrap();
-
-    let (one, _writer) = sink.claim(&claim(0, 3, Some(1))).await.unwrap();
-    assert_eq!(one.checkpoint.get(&partition()), &Position::at("00000001"));
-    // The old second lane was not claimed again yet. It must no longer write with the old routing.
-    let error = second.commit(commit(2, vec![put(&table, &[Some("1"), Some("stray")])])).await.unwrap_err();
-    assert_eq!(error.fault(), Fault::Fenced, "{error}");
-    for (lane, seen_epoch) in [(1, Some(1)), (2, None)] {
-        let (record, _writer) = sink.claim(&claim(lane, 3, seen_epoch)).await.unwrap();
-        assert_eq!(record.checkpoint.get(&partition()), &Position::at("00000001"), "lane {lane}");
-    }
-    assert_eq!(server.psql(&database, "select count(*) from t"), "0");
-
-    // The lane count goes down and up again. The epoch of a lane that was gone continues.
-    let (_, _writer) = sink.claim(&claim(0, 1, Some(2))).await.unwrap();
-    let (_, _writer) = sink.claim(&claim(0, 2, Some(3))).await.unwrap();
-    let (record, _writer) = sink.claim(&claim(1, 2, None)).await.unwrap();
-    assert_eq!(record.epoch, 3);
 }
 
 #[tokio::test]
@@ -1513,7 +1483,7 @@ async fn heartbeats_and_claims_do_not_block_each_other() {
     let (holder, connection) = tokio_postgres::connect(&server.url(&database), tokio_postgres::NoTls).await.unwrap();
     tokio::spawn(connection);
     // Holds the locks that a claim and a commit take.
-    let locks = "begin; select from driftless.lane for update; select from driftless.stream for update; \
+    let locks = "begin; select from driftless.lane for update; select from driftless.pipeline for update; \
         select pg_advisory_xact_lock(hashtext('driftless'), hashtext('s'))";
     holder.batch_execute(locks).await.unwrap();
     heartbeats(&sink, 1).await;

@@ -139,7 +139,7 @@ fn claim_of(stream: &str, lane: u16, lanes: u16, seen_epoch: Option<u64>) -> Cla
         stream: PipelineId::new(stream),
         lane,
         owner: Owner("tester".into()),
-        scope: Scope { layout: "sqlite teleport".into(), extent: "all".into(), lanes },
+        scope: Scope { layout: "sqlite teleport".into(), extent: "all".into(), lanes, history: None },
         seen_epoch,
         seen_commit: None,
         foreign: false,
@@ -376,30 +376,6 @@ fn a_replaced_writer_and_a_stale_claim_are_fenced() {
 }
 
 #[test]
-fn a_new_lane_count_starts_at_the_frontier() {
-    let backend = Lite::missing();
-    runtime().block_on(async {
-        let sink = backend.sink();
-        let (_, mut a) = sink.claim(&claim_of("s", 0, 2, None)).await.unwrap();
-        let (_, mut b) = sink.claim(&claim_of("s", 1, 2, None)).await.unwrap();
-        a.commit(commit(1, &[], "10")).await.unwrap();
-        b.commit(commit(1, &[], "30")).await.unwrap();
-        let (one, mut writer) = sink.claim(&claim_of("s", 0, 1, Some(1))).await.unwrap();
-        assert_eq!(one.checkpoint, upto("10"));
-        assert_eq!(b.commit(commit(2, &[], "40")).await.unwrap_err().fault(), Fault::Fenced);
-        writer.commit(commit(one.number + 1, &[], "50")).await.unwrap();
-        let seen = sink.inspect(&PipelineId::new("s")).await.unwrap().unwrap();
-        assert_eq!(seen.lanes.len(), 1);
-        for lane in 0..3 {
-            let epoch = seen.lanes.get(usize::from(lane)).map(|lane| lane.epoch);
-            let (taken, _) = sink.claim(&claim_of("s", lane, 3, epoch)).await.unwrap();
-            assert_eq!(taken.checkpoint, upto("50"));
-        }
-        assert_eq!(b.commit(commit(2, &[], "60")).await.unwrap_err().fault(), Fault::Fenced);
-    });
-}
-
-#[test]
 fn a_record_beyond_everything_that_was_sent_is_an_error() {
     let backend = Lite::missing();
     runtime().block_on(async {
@@ -581,6 +557,7 @@ fn rig(journal: &str) -> driftless_testkit::conformance::Rig {
         source: Arc::new(SqliteSource::open(&source.options()).unwrap()),
         store: Arc::new(source.store()),
         sink: Arc::new(SqliteSink::open(&Options { journal: Some(mode), ..sink.options() }).unwrap()),
+        control: Some(Arc::new(SqliteSink::open(&Options { journal: Some(mode), ..sink.options() }).unwrap())),
         sink_store: Arc::new(SqliteStore::open(&sink.options(), Role::Sink).unwrap()),
         write: Box::new(move |writes| drop(sqlite3(&file, &teleport_writes(writes)))),
         held: <[u8]>::to_vec,

@@ -20,7 +20,6 @@ use driftless_core::store::{Range, Store};
 use hashbrown::HashMap;
 
 use crate::memory::faults::lock;
-use crate::memory::sink::new_record;
 use crate::memory::world::{position_after, transaction};
 
 /// A source that delivers a given number of puts over a fixed set of keys. The keys come in a fixed, scattered order.
@@ -192,7 +191,9 @@ impl Sink for BenchSink {
     fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
         Box::pin(async move {
             let mut records = lock(&self.0.records);
-            let record = records.entry(claim.stream.clone()).or_insert_with(|| new_record(claim));
+            let record = records
+                .entry(claim.stream.clone())
+                .or_insert_with(|| PipelineRecord::new(claim.owner.clone(), claim.scope.clone()));
             let lane = record.lanes.get_mut(usize::from(claim.lane));
             let lane = lane.ok_or_else(|| Error::bug("the stream was first claimed with fewer lanes").during(claim))?;
             lane.epoch += 1;

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::ledger::{CommitState, LaneState, admit, refuse_if_claimed};
+use driftless_core::ledger::{CommitState, Takeover, refuse_if_claimed};
 use driftless_core::model::{Changes, Checkpoint, Claim, LaneRecord, Op, PipelineId, PipelineRecord, Table};
 use driftless_core::sink::{Limits, Sink, Writer};
 use driftless_core::source::Fut;
@@ -249,18 +249,9 @@ impl State {
     }
 
     fn claim(&mut self, claim: &Claim) -> Result<LaneRecord> {
-        let record = self.data.streams.entry(claim.stream.clone()).or_insert_with(|| new_record(claim));
-        let lane = record.lanes.get(usize::from(claim.lane)).map_or((0, 0), |lane| (lane.epoch, lane.number));
-        admit(claim, LaneState::Claimed { epoch: lane.0, number: lane.1 })?;
-        if record.lanes.len() != usize::from(claim.scope.lanes) {
-            change_lane_count(record, claim.scope.lanes);
-        }
-        record.owner = claim.owner.clone();
-        record.scope = claim.scope.clone();
-        let lane = &mut record.lanes[usize::from(claim.lane)];
-        lane.epoch += 1;
-        lane.heartbeat = 0;
-        Ok(lane.clone())
+        let Takeover { record, lane, .. } = Takeover::of(claim, "", self.data.streams.get(&claim.stream), false)?;
+        self.data.streams.insert(claim.stream.clone(), record);
+        Ok(lane)
     }
 
     fn heartbeat(&mut self, stream: &PipelineId, lane: u16, epoch: u64) {
@@ -269,25 +260,6 @@ impl State {
         if let Some(lane) = lane.filter(|lane| lane.epoch == epoch) {
             lane.heartbeat += 1;
         }
-    }
-}
-
-/// Returns the record of a stream before its first claim.
-pub(super) fn new_record(claim: &Claim) -> PipelineRecord {
-    let (owner, scope) = (claim.owner.clone(), claim.scope.clone());
-    let lanes = vec![LaneRecord::default(); usize::from(scope.lanes)];
-    PipelineRecord { format: PipelineRecord::FORMAT, owner, scope, foreign: claim.foreign, lanes }
-}
-
-/// Changes the number of lanes of a stream. Each lane starts at the frontier: the checkpoint that all old lanes have
-/// passed. Its commit numbers start above all old ones, so that the sink refuses old commits that arrive late.
-fn change_lane_count(record: &mut PipelineRecord, lanes: u16) {
-    let checkpoint = record.frontier();
-    let number = record.lanes.iter().map(|lane| lane.number).max().unwrap_or(0) + 2;
-    record.lanes.resize(usize::from(lanes), LaneRecord::default());
-    for lane in &mut record.lanes {
-        lane.checkpoint = checkpoint.clone();
-        lane.number = number;
     }
 }
 

@@ -1,0 +1,55 @@
+//! The control record: what a destination says about itself, whichever pipelines write to it. It outlives them.
+//!
+//! A backend stores one text, and replaces it with a compare-and-set. This module gives that text its meaning.
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Error, Result};
+use crate::model::{Promotion, document};
+use crate::source::Fut;
+
+/// Stores the control record of a destination: a few kilobytes of JSON. A destination without one cannot be promoted.
+pub trait ControlStore: Send + Sync {
+    /// Returns the text that the last successful [`ControlStore::swap`] of any process has stored. Creates nothing.
+    fn load(&self) -> Fut<'_, Option<String>>;
+
+    /// Durably stores `new` if the stored text is `seen`, in one step. Otherwise changes nothing, and returns false.
+    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool>;
+}
+
+/// The control record of a destination.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct ControlRecord {
+    /// Each write raises it, so no two writes store the same text.
+    version: u64,
+    /// The last promotion that concerns this destination.
+    #[serde(deserialize_with = "Option::deserialize")] // A record that has lost the field is damaged.
+    pub promotion: Option<Promotion>,
+    /// The text from which the record was decoded.
+    #[serde(skip)]
+    seen: Option<String>,
+}
+
+impl ControlRecord {
+    /// Reads the record; an empty one if the destination has none.
+    ///
+    /// # Errors
+    /// If the destination does not answer, and those of [`document::decode`].
+    pub async fn read(store: &dyn ControlStore) -> Result<Self> {
+        let Some(text) = store.load().await? else { return Ok(Self::default()) };
+        let record = document::decode(text.as_bytes()).map_err(|error| error.during("read the control record"))?;
+        Ok(Self { seen: Some(text), ..record })
+    }
+
+    /// Writes the record back to the `store` from which it was read.
+    ///
+    /// # Errors
+    /// Transient, if another process has written it since, or if the destination does not answer.
+    pub async fn write(mut self, store: &dyn ControlStore) -> Result<()> {
+        self.version = self.version.wrapping_add(1);
+        if store.swap(self.seen.as_deref(), &document::encode(&self)).await? {
+            return Ok(());
+        }
+        Err(Error::transient("cannot write the control record: another process has just changed it; try again"))
+    }
+}

@@ -1,0 +1,44 @@
+//! The one format of the records in a destination: a JSON object with the field `format`.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Error, Result};
+
+/// The only version of the format that this release reads and writes.
+const FORMAT: u32 = 2;
+
+#[derive(Serialize, Deserialize)]
+struct Versioned<T> {
+    format: u32,
+    #[serde(flatten)]
+    fields: T,
+}
+
+/// Encodes a record, which must be a struct.
+pub fn encode(record: &impl Serialize) -> String {
+    serde_json::to_string(&Versioned { format: FORMAT, fields: record }).expect("a record is a struct of plain values")
+}
+
+/// Decodes what [`encode`] has returned.
+///
+/// # Errors
+/// Config, if the record has another format. Corrupt, if it is damaged.
+pub fn decode<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
+    let Versioned { format, fields: () } = serde_json::from_slice(json).map_err(|_| damaged())?;
+    if format != FORMAT {
+        return Err(Error::config(format!(
+            "a record of driftless has format {format}, and this version knows only format {FORMAT}; use the version \
+             that wrote it"
+        )));
+    }
+    serde_json::from_slice(json).map_err(|_| damaged())
+}
+
+/// Returns the error for a record that cannot be decoded.
+pub fn damaged() -> Error {
+    Error::corrupt(
+        "a record of driftless is damaged, or another program has changed it; \"Records in a destination\" in \
+         docs/encodings.md says where it is and how to replace it",
+    )
+}
