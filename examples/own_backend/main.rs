@@ -18,7 +18,7 @@ use crate::map::Map;
 const MEMORY: Registration = Registration {
     backend: Backend("memory"),
     aliases: &[],
-    read: |keys, _| keys.finish().map(|()| Arc::new(Memory) as _),
+    read: |keys, _, _| keys.finish().map(|()| Arc::new(Memory) as _),
     // This store takes any bytes. One with an encoding of its own implements `Codec`.
     codec: sqlite::REGISTRATION.codec,
     raw: None,
@@ -43,7 +43,7 @@ impl Settings for Memory {
     }
 
     fn layout(&self) -> Layout {
-        Layout::Teleport
+        Layout::Cluster
     }
 
     fn equals(&self, other: &dyn Settings) -> bool {

@@ -13,7 +13,7 @@ use crate::map::Map;
 const PRINTER: Registration = Registration {
     backend: Backend("printer"),
     aliases: &[],
-    read: |keys, _| keys.finish().map(|()| Arc::new(Printer) as _),
+    read: |keys, _, _| keys.finish().map(|()| Arc::new(Printer) as _),
     // Any codec will do. With this one, bodies arrive as SQLite stores them, whatever the source is.
     codec: sqlite::REGISTRATION.codec,
     raw: None,
@@ -29,7 +29,7 @@ impl Settings for Printer {
     }
 
     fn layout(&self) -> Layout {
-        Layout::Teleport
+        Layout::Cluster
     }
 
     fn equals(&self, _: &dyn Settings) -> bool {

@@ -17,13 +17,13 @@ use axum::response::{Html, Response};
 use axum::routing::get;
 use axum::{Json, Router, middleware};
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::telemetry;
 use driftless_engine::status::Shared;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
+use super::telemetry;
 use crate::cli::history::History;
 use crate::cli::page::{PipelineInfo, page};
 use crate::ops::serve::serve;

@@ -19,6 +19,7 @@ mod past;
 mod print;
 mod progress;
 mod signals;
+mod telemetry;
 mod user;
 mod watch;
 mod work;
@@ -30,7 +31,7 @@ use args::{Cli, Command, Follow, LogFormat, Output, Overwrite, Target};
 use clap::Parser as _;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Level;
-use driftless_core::telemetry::{self, Format};
+use driftless_core::telemetry::waits;
 use driftless_engine::admit::Permissions;
 use driftless_engine::reason::Reason;
 pub use exit::Exit;
@@ -38,6 +39,7 @@ use print::Printer;
 use rustix::process::geteuid;
 use watch::Screen;
 
+use self::telemetry::Format;
 use crate::config::{self, Config};
 use crate::ops::local::Local;
 use crate::ops::view::Views;
@@ -85,7 +87,7 @@ fn keep_memory_private() {
 fn block_on(command: impl Future<Output = Result<Exit>>) -> Result<Exit> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("driftless").build();
     let runtime = runtime.map_err(|error| Error::transient("cannot start the runtime").because(error))?;
-    runtime.spawn(telemetry::waits::log_long_waits());
+    runtime.spawn(waits::log_long_waits());
     let done = runtime.block_on(command);
     runtime.shutdown_timeout(SHUTDOWN);
     done

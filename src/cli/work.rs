@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::telemetry;
 use driftless_engine::status::Shared;
 use tokio_util::sync::CancellationToken;
 
+use super::telemetry;
 use crate::cli::args::{Follow, Verify};
 use crate::cli::exit::Exit;
 use crate::cli::http::{Dashboard, Server};

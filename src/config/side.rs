@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use driftless_core::endpoint::{Settings, Side};
 use driftless_core::error::Result;
+use driftless_core::model::Dataset;
 use driftless_core::yaml::Section;
 
 use crate::registry::{HAS_ALL_BACKENDS, Registry};
@@ -25,7 +26,14 @@ pub(super) fn read(pipeline: &Section<'_>, side: Side, registry: &Registry) -> R
     // Teleport's `storage:` section also has these keys, and users may copy that section whole.
     keys.accept(&["audit_events_uri", "audit_sessions_uri", "audit_retention_period"]);
     if let Some(backend) = registry.find(&kind) {
-        return (backend.read)(keys, side);
+        let words = [("teleport", Dataset::Cluster), ("raw", Dataset::Raw), ("audit", Dataset::Audit)];
+        let dataset = keys.choice("layout", &words)?.unwrap_or_default();
+        if dataset == Dataset::Audit && backend.events.is_none() {
+            let what =
+                "can be `audit` only for dynamodb and postgresql; Teleport keeps no audit events in this backend";
+            return Err(keys.wrong("layout", what));
+        }
+        return (backend.read)(keys, side, dataset);
     }
     let Some((_, known)) = UNSUPPORTED.iter().find(|(name, _)| *name == kind) else {
         let lacking = if HAS_ALL_BACKENDS { "" } else { "; this build of driftless lacks some backends" };

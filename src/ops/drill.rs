@@ -92,7 +92,7 @@ pub async fn drill(
 ) -> Result<Rehearsal> {
     let begun = Instant::now();
     let refused = |why: String| Error::config(format!("cannot rehearse the failover of {}: {why}", pipeline.name));
-    if pipeline.dst.layout() != Layout::Teleport {
+    if pipeline.dst.layout() != Layout::Cluster {
         return Err(refused(
             "the pipeline copies tables, and `drill` needs the replica of a Teleport cluster".to_owned(),
         ));

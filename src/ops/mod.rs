@@ -17,6 +17,7 @@ pub mod init;
 pub mod job;
 pub mod journal;
 pub mod local;
+mod mismatch;
 pub mod objects;
 mod opposite;
 pub mod outcome;

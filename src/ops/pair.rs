@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use driftless_core::endpoint::facts;
 use driftless_core::error::Result;
 use driftless_core::model::Finding;
 
@@ -22,7 +21,7 @@ pub async fn warnings(route: &Route) -> Vec<(&'static str, Finding)> {
 async fn compared(route: &Route) -> Result<Vec<(&'static str, Finding)>> {
     let tables = route.source.store.tables().await?;
     let (source, sink) = tokio::try_join!(route.source.inspector.facts(&tables), route.sink.inspector.facts(&tables))?;
-    Ok(facts::warnings(&source, &sink))
+    Ok(super::mismatch::warnings(&source, &sink))
 }
 
 /// Logs the warnings that are not in `logged` yet. Returns all warnings that were logged so far.

@@ -191,7 +191,7 @@ mod tests {
         // What remains of a change that a filter left out.
         batch.push(Op::Delete, true, table, b"", b"", 0);
         let mut planned = Vec::new();
-        count(&batch, Layout::Teleport, &mut planned);
+        count(&batch, Layout::Cluster, &mut planned);
         let told: Vec<_> = planned.iter().map(|sort| (sort.what.as_str(), sort.puts, sort.deletes)).collect();
         assert_eq!(told, [("tokens", 1, 1), ("/unknown/", 1, 0), ("other", 2, 0)]);
     }

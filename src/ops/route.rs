@@ -96,10 +96,13 @@ impl Route {
         let conversion = conversion(pipeline)?;
         let route = Self::converted(config, pipeline, source, conversion.clone())?;
         let mut route = Self { whole_source, source_as_sink, ..route };
+        let is_converted = conversion.is_some();
         if pipeline.is_audit() {
             route.adapt_to_audit(conversion)?;
         }
-        route.sink.sink.attach_source(&route.source.followed);
+        if !is_converted {
+            route.sink.sink.attach_source(&route.source.followed);
+        }
         Ok(route)
     }
 
@@ -142,7 +145,7 @@ impl Route {
             _ => (src, dst),
         };
         let codecs = [codec(src)?, codec(dst)?];
-        if layout == Layout::Teleport {
+        if layout == Layout::Cluster {
             let [of_source, of_sink] = codecs.clone();
             let filters = filter::transforms(&pipeline.name, &pipeline.rules, of_source, of_sink);
             let [of_source, of_sink] = filters.map_err(|error| named(error, config, pipeline))?;
@@ -175,10 +178,7 @@ impl Route {
     /// Adapts both sides to audit events.
     fn adapt_to_audit(&mut self, conversion: Option<Arc<Conversion>>) -> Result<()> {
         if let Some(table) = conversion.as_ref().map(|conversion| conversion.sink.table()) {
-            self.sink.sink = audit::sink::sink(Arc::clone(&self.sink.sink), table);
-            for store in [&mut self.sink.store, &mut self.sink.followed] {
-                *store = audit::sink::store(Arc::clone(store), table);
-            }
+            self.sink.transform(&(Arc::new(audit::sink::EventLookup(Arc::clone(table))) as Arc<dyn Transform>));
         }
         let transform = audit::source::EventTransform::new(events(&*self.pipeline.src)?, conversion);
         self.source.transform(&(Arc::clone(&transform) as Arc<dyn Transform>));
@@ -188,7 +188,7 @@ impl Route {
 
     /// Whether the pipeline copies the state of a Teleport cluster.
     pub fn is_cluster(&self) -> bool {
-        self.pipeline.dst.layout() == Layout::Teleport
+        self.pipeline.dst.layout() == Layout::Cluster
     }
 
     /// Returns what becomes of rows that only the destination has.
@@ -379,6 +379,7 @@ fn pipeline_options<'a>(config: &Config, pipeline: &'a Pipeline, name: &'a str) 
         manage: pipeline.manage,
         readers: pipeline.shares.len(),
         journaled: pipeline.is_journaled(),
+        heartbeat_prefix: driftless_teleport::guard::AUTH_SERVERS,
     }
 }
 
@@ -436,7 +437,7 @@ mod tests {
     #[test]
     fn recorded_scope_texts_are_stable() {
         let scope = scope_of("exclude: [/b/, /a/, /b/]\n");
-        assert_eq!(scope.layout, "teleport sqlite sqlite");
+        assert_eq!(scope.layout, "cluster sqlite sqlite");
         assert_eq!(scope.extent, "not \"/a/\"\nnot \"/b/\"");
         assert_eq!(scope.lanes, 1);
         assert_eq!(scope_of("lanes: 4\n").lanes, 4);
@@ -462,7 +463,7 @@ mod tests {
         // The destination refuses another layout. So the layout holds every setting that would leave data behind if it
         // changed.
         let other = scope_of("profile: test-cluster\nrename: {from: /a/, to: /b/}\n");
-        assert_eq!(other.layout, "teleport sqlite sqlite, profile test-cluster, \"/a/\" renamed to \"/b/\"");
+        assert_eq!(other.layout, "cluster sqlite sqlite, profile test-cluster, \"/a/\" renamed to \"/b/\"");
         assert_eq!(other.extent, "classes 1");
     }
 }

@@ -69,7 +69,7 @@ pub fn converter(
     largest: &Largest,
 ) -> Result<Arc<dyn Converter>> {
     let (source, sink) = (from.backend, to.backend);
-    if layout == Layout::Teleport {
+    if layout == Layout::Cluster {
         let (source_codec, sink_codec) = ((from.codec)(largest)?, (to.codec)(largest)?);
         return Ok(Arc::new(Items::new(source_codec, sink_codec, source == sink)));
     }

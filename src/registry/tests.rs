@@ -87,7 +87,7 @@ fn carried(converter: &dyn Converter, from: &Stored, sink: Backend) -> Stored {
 }
 
 fn route(from: Backend, to: Backend) -> Arc<dyn Converter> {
-    converter(from, to, Layout::Teleport, &Largest::default()).unwrap()
+    converter(from, to, Layout::Cluster, &Largest::default()).unwrap()
 }
 
 const ROUTES: [(Backend, Backend); 4] =
@@ -325,7 +325,7 @@ fn item_too_large_for_the_sink_counts_as_absent() {
     etcd.limit(100_000);
     // Teleport stores values in etcd as base64, which turns three bytes into four.
     for (to, largest, too_large) in [(ETCD, 74_000, 75_000), (DYNAMODB, 409_000, 409_600)] {
-        let converter = converter(SQLITE, to, Layout::Teleport, &etcd).unwrap();
+        let converter = converter(SQLITE, to, Layout::Cluster, &etcd).unwrap();
         let left_out = |size: usize| {
             let row = stored(SQLITE, "/a", &item(&vec![7; size], None, R));
             let verdict = converter.translate(row.row(), T, &mut Vec::new()).unwrap();

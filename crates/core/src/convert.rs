@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::error::Result;
-use crate::model::{Event, Item, Micros, Row, Table};
+use crate::model::{Changes, Event, Item, Micros, Row, Table};
 
 /// An expiry that is later than every real expiry: the year 2191, in microseconds since 1970. The value still fits into
 /// 64 bits when a backend converts it to nanoseconds.
@@ -33,7 +33,7 @@ pub enum Verdict {
 /// Why a sink cannot hold an item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeftOut {
-    /// The item's value is empty, and Teleport cannot read an empty value from this sink's backend.
+    /// The item's value is empty, and a cluster cannot read an empty value from this sink's backend.
     Empty,
     /// The item or its key is larger than the sink takes.
     TooLarge,
@@ -65,9 +65,6 @@ impl Largest {
     }
 }
 
-/// The prefix of the keys under which a cluster's auth servers write their heartbeats.
-pub const AUTH_SERVERS: &[u8] = b"/authservers/";
-
 /// Converts between the encodings of a source backend and a sink backend.
 pub trait Converter: Send + Sync {
     /// Appends the body of the put `row` to `out`, in the sink's encoding. Never called for patches, deletes and
@@ -97,6 +94,17 @@ pub trait Converter: Send + Sync {
         self.expired(row, from_sink, FAR)
     }
 
+    /// Returns the sink's tables for the source's `tables`.
+    fn sink_tables<'a>(&'a self, tables: &'a [Arc<Table>]) -> &'a [Arc<Table>] {
+        tables
+    }
+
+    /// Returns `changes` under the sink's keys, or `None` if a row has the same key on both sides. The result must depend
+    /// on nothing else, because a commit that is sent again must be the same (invariant 2).
+    fn rekey(&self, _changes: &Changes) -> Option<Changes> {
+        None
+    }
+
     /// Returns the key under which a store records the identity of its cluster, or `None` if the layout has no such
     /// key.
     fn identity_key(&self) -> Option<&'static [u8]> {
@@ -110,7 +118,7 @@ pub trait Converter: Send + Sync {
     }
 }
 
-/// Reads and changes Teleport items inside row bodies. Each backend implements it for its own encoding.
+/// Reads and changes a cluster's items inside row bodies. Each backend implements it for its own encoding.
 pub trait Bodies: Send + Sync {
     /// Returns whether the item has an expiry, even a past one. Returns `None` for a patch that omits the expiry.
     fn expires(&self, row: Row<'_>) -> Result<Option<bool>>;
@@ -123,12 +131,12 @@ pub trait Bodies: Send + Sync {
     fn rewrite(&self, row: Row<'_>, key: Option<&[u8]>, value: Option<&[u8]>, out: &mut Vec<u8>) -> Result<bool>;
 }
 
-/// Reads and writes Teleport's audit events as one backend stores them.
+/// Reads and writes a cluster's audit events as one backend stores them.
 pub trait Events: Send + Sync {
-    /// Returns the table of events as Teleport creates it.
+    /// Returns the table of events as a cluster creates it.
     fn table(&self) -> &Arc<Table>;
 
-    /// Fails if `table` does not look like Teleport's table of audit events.
+    /// Fails if `table` does not look like a cluster's table of audit events.
     fn refuse_other(&self, table: &Table) -> Result<()>;
 
     /// Returns whether the event in `row` has the type `kind`. Cheaper than [`Events::decode`].
@@ -150,7 +158,7 @@ pub fn same_item(source: &Item, sink: &Item, unit: i128, revision: bool) -> bool
         && (!revision || source.revision == sink.revision)
 }
 
-/// Encodes and decodes Teleport's items as one backend stores them.
+/// Encodes and decodes a cluster's items as one backend stores them.
 pub trait Codec: Bodies {
     /// Decodes the item in the body of `row`.
     fn item(&self, row: Row<'_>) -> Result<Item>;
@@ -198,7 +206,7 @@ pub trait Codec: Bodies {
     fn holds_revision(&self, revision: &[u8]) -> bool;
 
     /// Whether each stream from this backend sees only a slice of the keys, such as one partition of a topic. Such a
-    /// stream identifies its source by the store's id, not by the Teleport cluster's id. The reason: the cluster's id
+    /// stream identifies its source by the store's id, not by the cluster's id. The reason: the cluster's id
     /// is stored under one key, which only one slice has.
     fn is_sliced(&self) -> bool {
         false

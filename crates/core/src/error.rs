@@ -57,7 +57,7 @@ pub enum Fault {
     Corrupt,
     /// A person must change the configuration, a permission or some state: exit code 2.
     Config,
-    /// A Teleport cluster is running on the destination: write nothing more, not even changes that were already read;
+    /// A cluster is running on the destination: write nothing more, not even changes that were already read;
     /// exit code 2.
     Live,
     /// A server refuses a login, denies a permission, or lacks a table. A stream that has worked before retries,

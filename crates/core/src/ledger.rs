@@ -312,10 +312,10 @@ mod tests {
 
     #[test]
     fn slot_numbers_are_stable() {
-        let named = ["!snapshot/1", "etcd/cdf81818e32f9c6d", "p", ""];
-        assert_eq!(named.map(|name| slot_of(&PartitionId::new(name), 16)), [1, 7, 3, 1]);
-        let named = ["pg/7/16384/driftless_x", "etcd/00000000000000ff", "!snapshot/1", "!snapshot/1/..", "!loaded"];
-        assert_eq!(named.map(|name| slot_of(&PartitionId::new(name), 8)), [0, 7, 1, 3, 7]);
+        let named = ["!snapshot/1", "p", ""];
+        assert_eq!(named.map(|name| slot_of(&PartitionId::new(name), 16)), [1, 3, 1]);
+        let named = ["!snapshot/1", "!snapshot/1/..", "!loaded"];
+        assert_eq!(named.map(|name| slot_of(&PartitionId::new(name), 8)), [1, 3, 7]);
     }
 
     #[test]

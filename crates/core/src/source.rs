@@ -1,7 +1,7 @@
 //! The contract of a source, the side from which driftless copies.
 //!
 //! The changes of a source form one or more *partitions*, each with an order of its own. A partition can close and have
-//! *children* that continue it, like the shards of a DynamoDB stream. A *checkpoint* has a position in each partition.
+//! *children* that continue it, like the shards of a change stream. A *checkpoint* has a position in each partition.
 //! The *head* is the checkpoint after the newest change, and the *tail* is the stream of changes.
 
 use std::pin::Pin;
@@ -25,7 +25,7 @@ pub trait Source: Send + Sync {
     /// May block until the open [`Tail`] of this source advances; keep polling that tail.
     fn head(&self) -> Fut<'_, Checkpoint>;
 
-    /// Pins the source: reads its head, and makes the source keep its history after that head. PostgreSQL creates the
+    /// Pins the source: reads its head, and makes the source keep its history after that head. A database creates the
     /// publication and the slot if they are missing or unusable. The setting `manage` can forbid that. On return, the
     /// source's [`crate::store::Store`] shows everything up to the pin. [`Source::tail`] brings everything after it.
     fn pin(&self) -> Fut<'_, Checkpoint>;

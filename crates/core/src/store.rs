@@ -97,7 +97,7 @@ pub trait Store: Send + Sync {
     fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch>;
 
     /// Waits until `scan` and `get` see every change that is in the source's log now, even if the tail has not returned
-    /// that change yet. In PostgreSQL a commit is in the log before other sessions see it. So this waits for the
+    /// that change yet. A commit may be in the log before other sessions see it. So this waits for the
     /// transactions that are in the log but not yet visible.
     fn visible(&self) -> Fut<'_, ()> {
         Box::pin(async { Ok(()) })

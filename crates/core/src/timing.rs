@@ -34,7 +34,7 @@ pub struct Periods {
     /// The longest pause between two attempts: 5 s. driftless notices within this time that a peer is back, and a peer
     /// that is down for a day gets no more than one connection attempt in each.
     pub retry: Duration,
-    /// How often to check that no cluster runs on the destination: 5 s. A check costs DynamoDB one or two read units.
+    /// How often to check that no cluster runs on the destination: 5 s. A check costs one or two read units.
     pub guard: Duration,
     /// How often to check the source's tables: 30 s. A difference counts only if two checks in a row find it.
     pub tables: Duration,
@@ -45,23 +45,23 @@ pub struct Periods {
     pub gate: Duration,
     /// How often the journal saves its cursors and removes old segments: 5 s. An unneeded frame stays this much longer.
     pub tidy: Duration,
-    /// How often to check a PostgreSQL slot, with one short query: 10 s. At 1 GB/s of log, the slot can exceed its
+    /// How often to check a replication slot, with one short query: 10 s. At 1 GB/s of log, the slot can exceed its
     /// limit by 10 GB.
     pub slot: Duration,
-    /// How often to read PostgreSQL's sequences: 2 s. Each reading costs the source four short queries.
+    /// How often to read SQL sequences: 2 s. Each reading costs the source four short queries.
     pub sequences: Duration,
-    /// The longest pause for a quiet DynamoDB shard, unless a longer one is configured: 1 s. A new record waits at most
+    /// The longest pause for a quiet shard, unless a longer one is configured: 1 s. A new record waits at most
     /// this long.
     pub quiet_shard: Duration,
-    /// How long an etcd watch may be silent before driftless requests its progress: 3 s.
+    /// How long a watch may be silent before driftless requests its progress: 3 s.
     pub quiet_watch: Duration,
-    /// How often a Kafka writer checks whether its topic has lost records or gained partitions: 10 s.
+    /// How often a topic's writer checks whether its topic has lost records or gained partitions: 10 s.
     pub topic: Duration,
-    /// How often a Kafka reader passes the applied offsets to its consumer group: 5 s.
+    /// How often a topic's reader passes the applied offsets to its consumer group: 5 s.
     pub offsets: Duration,
-    /// The shortest pause between two comparisons of a SQLite file that has no events: 1 s.
+    /// The shortest pause between two comparisons of a database file that has no events: 1 s.
     pub rescan: Duration,
-    /// How long a file must be unchanged before it counts as finished: 1 s. Teleport writes files under their final
+    /// How long a file must be unchanged before it counts as finished: 1 s. Servers write files under their final
     /// names.
     pub settle: Duration,
 }
@@ -85,11 +85,11 @@ pub struct Limits {
     pub lost_source: Duration,
     /// LIMIT: for both sides to report the settings that driftless compares: 10 s. After that, it does not compare.
     pub facts: Duration,
-    /// LIMIT: for the source to report its head, before it counts as silent: 10 s. DynamoDB needs some seconds. A
+    /// LIMIT: for the source to report its head, before it counts as silent: 10 s. Shards need some seconds. A
     /// longer silence counts as lag, so that operators notice it.
     pub silence: Duration,
     /// LIMIT: for progress that must come: 30 s. `promote` waits this long for a running process to finish its writes
-    /// and for the next change, and a Kafka reader for a record that must exist.
+    /// and for the next change, and a topic's reader for a record that must exist.
     pub progress: Duration,
     /// LIMIT: how long `promote` copies objects: 10 s. It is short, because auth servers can start without them.
     pub last_pass: Duration,
@@ -99,20 +99,20 @@ pub struct Limits {
     pub stop_grace: Duration,
     /// LIMIT: for a stopping process to clean up at its source, or to leave its consumer group: 2 s.
     pub leave: Duration,
-    /// LIMIT: for a request to DynamoDB or etcd, and for Kafka to accept a record or end a transaction: 20 s. They
+    /// LIMIT: for a request to a service, and for a broker to accept a record or end a transaction: 20 s. They
     /// usually take milliseconds, a page of 1 MB a few hundred, and an election a second or two.
     pub request: Duration,
-    /// LIMIT: for a round trip or two: 5 s. That is a connection to DynamoDB or etcd, or an answer to etcd's ping.
+    /// LIMIT: for a round trip or two: 5 s. That is a connection to a service, or an answer to a ping.
     pub connect: Duration,
-    /// LIMIT: for one attempt to connect to PostgreSQL, login included, if the connection string sets no limit: 30 s.
+    /// LIMIT: for one attempt to connect to a database, login included, if the connection string sets no limit: 30 s.
     /// libpq would wait forever.
     pub login: Duration,
-    /// LIMIT: for PostgreSQL to write a lane's keepalive: 2 s. A keepalive that takes longer is useless.
+    /// LIMIT: for a database to write a lane's keepalive: 2 s. A keepalive that takes longer is useless.
     pub keepalive: Duration,
-    /// LIMIT: for an etcd watch to open, to answer or to advance, before it counts as dead: 10 s. An election takes
+    /// LIMIT: for a watch to open, to answer or to advance, before it counts as dead: 10 s. An election takes
     /// seconds.
     pub watch: Duration,
-    /// LIMIT: for a Kafka broker to answer a request for metadata or offsets: 5 s.
+    /// LIMIT: for a broker to answer a request for metadata or offsets: 5 s.
     pub broker: Duration,
 }
 
@@ -191,7 +191,7 @@ impl Limits {
         self.takeover / 4
     }
 
-    /// How long driftless tries to open another etcd watch, before it reports that the cluster does not answer: 15 s.
+    /// How long driftless tries to open another watch, before it reports that the cluster does not answer: 15 s.
     pub fn rewatch(&self) -> Duration {
         self.watch * 3 / 2
     }

@@ -3,7 +3,7 @@
 //! Invariant: the handshake's signatures are always verified. They prove that the server has its certificate's key.
 //!
 //! If the server's own certificate is in the file of trusted roots, driftless trusts that certificate directly.
-//! PostgreSQL's manual tells users to copy a self-signed server certificate into the file of roots, and
+//! Some manuals tell users to copy a self-signed server certificate into the file of roots, and
 //! `openssl req -x509` creates such certificates. These are marked as CA certificates, and the library webpki does not
 //! accept a CA certificate as a server's own.
 

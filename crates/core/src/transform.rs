@@ -41,6 +41,24 @@ pub trait Transform: Send + Sync {
         store.ranges(count)
     }
 
+    /// Looks up rows in `store` by the keys that the engine knows, like [`Store::get`].
+    fn get<'a>(
+        &'a self,
+        store: &'a dyn Store,
+        table: &'a Arc<Table>,
+        keys: &'a [&'a [u8]],
+        batch: Batch,
+    ) -> Fut<'a, Batch> {
+        Box::pin(async move {
+            let stored: Vec<_> = keys.iter().filter_map(|key| self.stored_key(table, key)).collect();
+            let stored: Vec<&[u8]> = stored.iter().map(AsRef::as_ref).collect();
+            let mut rows = store.get(table, &stored, batch).await?;
+            self.rows(&mut rows)?;
+            rows.forget_left_out();
+            Ok(rows)
+        })
+    }
+
     /// Whether the keys of left-out rows are secret. Then no page ends at one, because the sink stores that position.
     fn hides_keys(&self) -> bool {
         false
@@ -165,14 +183,7 @@ impl Store for Transformed<Arc<dyn Store>> {
     }
 
     fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch> {
-        Box::pin(async move {
-            let stored: Vec<_> = keys.iter().filter_map(|key| self.transform.stored_key(table, key)).collect();
-            let stored: Vec<&[u8]> = stored.iter().map(AsRef::as_ref).collect();
-            let mut rows = self.inner.get(table, &stored, batch).await?;
-            self.transform.rows(&mut rows)?;
-            rows.forget_left_out();
-            Ok(rows)
-        })
+        self.transform.get(&*self.inner, table, keys, batch)
     }
 
     fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {

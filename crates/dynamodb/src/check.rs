@@ -45,7 +45,7 @@ pub async fn findings(access: &Access) -> Vec<Finding> {
 
 async fn check_table(access: &Access, table: &Described, found: &mut Vec<Finding>) {
     let options = access.options();
-    if options.layout == Layout::Teleport
+    if options.layout == Layout::Cluster
         && let Err(error) = refuse_unless_teleport(&options.table, table)
     {
         return found.push(Finding::of_error(&error));
@@ -62,7 +62,7 @@ async fn check_table(access: &Access, table: &Described, found: &mut Vec<Finding
         }
         Ok(_) => {}
     }
-    if options.layout == Layout::Teleport {
+    if options.layout == Layout::Cluster {
         check_expiry(access, found).await;
     }
     match options.role {
@@ -86,7 +86,7 @@ async fn may_read(access: &Access) -> Result<bool> {
     let reader = Reader::new(access);
     match access.options().layout {
         Layout::Raw => reader.scan(0, 1, None, 1).await.map(|_| true),
-        Layout::Teleport => reader.has_teleport_items().await,
+        Layout::Cluster => reader.has_teleport_items().await,
     }
 }
 
@@ -110,7 +110,7 @@ fn check_reading(table: &Described, options: &Options, found: &mut Vec<Finding>)
     let time = limit.map(time).unwrap_or_default();
     // Keys are read with eventual consistency, which takes half as many units.
     let probes = match options.layout {
-        Layout::Teleport => units.saturating_mul(MAX_KEYS as u64).checked_div(table.items).unwrap_or(0).min(units) / 2,
+        Layout::Cluster => units.saturating_mul(MAX_KEYS as u64).checked_div(table.items).unwrap_or(0).min(units) / 2,
         Layout::Raw => 0,
     };
     let probes =

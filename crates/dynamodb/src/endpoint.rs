@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use driftless_core::convert::Largest;
-use driftless_core::endpoint::facts::Facts;
-use driftless_core::endpoint::{Capacity, Inspect, PipelineOptions, Replicas, SinkEndpoint, SourceEndpoint};
+use driftless_core::endpoint::{Capacity, Facts, Inspect, PipelineOptions, Replicas, SinkEndpoint, SourceEndpoint};
 use driftless_core::model::{Finding, Layout, Table};
 use driftless_core::source::Fut;
 

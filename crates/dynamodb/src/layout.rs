@@ -38,7 +38,7 @@ impl Keys {
     /// Returns the key format of `table`: Teleport's fixed one, or the table's own key attributes if `layout` is raw.
     pub fn of(layout: Layout, table: &Table) -> Result<Self> {
         match layout {
-            Layout::Teleport => Ok(Self::Teleport),
+            Layout::Cluster => Ok(Self::Teleport),
             Layout::Raw => Ok(Self::raw(&Shape::decode(&table.shape)?)),
         }
     }

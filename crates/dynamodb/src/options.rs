@@ -108,7 +108,7 @@ impl Options {
             stream: stream.to_owned(),
             role,
             table: table.to_owned(),
-            layout: Layout::Teleport,
+            layout: Layout::Cluster,
             is_audit: false,
             retention: None,
             checkpoints: format!("{table}_driftless"),
@@ -136,7 +136,7 @@ impl Options {
     /// own application. A Teleport source gets at most `SHARED_UNITS` by default, even if its table is on-demand.
     pub fn max_read_units(&self, provisioned: Option<i64>) -> Option<u32> {
         let is_source = self.role == Role::Source;
-        let shared = (is_source && self.layout == Layout::Teleport).then_some(SHARED_UNITS);
+        let shared = (is_source && self.layout == Layout::Cluster).then_some(SHARED_UNITS);
         let third = provisioned.filter(|_| is_source).map(|units| u32::try_from(units / 3).unwrap_or(u32::MAX));
         let most = self.read_limit.or_else(|| shared.into_iter().chain(third).min());
         most.map(|most| (most / self.readers.max(1)).max(1))

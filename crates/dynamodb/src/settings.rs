@@ -11,7 +11,7 @@ use driftless_core::endpoint::{
     PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
 };
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Layout, is_loopback};
+use driftless_core::model::{Dataset, Layout, is_loopback};
 use driftless_core::yaml::Section;
 use serde_json::Value;
 
@@ -21,12 +21,12 @@ use crate::{BACKEND, Options, Role, endpoint};
 /// Teleport's default for `audit_retention_period`.
 const RETENTION: Duration = Duration::from_secs(365 * 86_400);
 
-pub(crate) fn read(keys: Section<'_>, _: Side) -> Result<Arc<dyn Settings>> {
+pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<dyn Settings>> {
     // driftless ignores these keys: they control Teleport's own poller and cache.
     keys.accept(&["buffer_size", "poll_stream_period", "retry_period"]);
     let mut options = Options::new("", Role::Source, &table_name(&keys)?);
     options.timing = keys.context.timing;
-    (options.layout, options.is_audit) = keys.layout_or_audit()?;
+    (options.layout, options.is_audit) = (dataset.layout(), dataset == Dataset::Audit);
     if options.is_audit {
         // Like Teleport, treat 0s as no limit.
         let period = keys.duration("audit_retention_period")?.unwrap_or(RETENTION);
@@ -126,7 +126,7 @@ impl Settings for Options {
     /// Returns the default number of lanes: several between two Teleport tables, otherwise one. Several lanes are safe
     /// there, because DynamoDB orders changes only per key, and all changes of a key go through the same lane.
     fn lanes(&self, source: &dyn Settings) -> u16 {
-        let is_between_tables = source.backend() == BACKEND && self.layout == Layout::Teleport;
+        let is_between_tables = source.backend() == BACKEND && self.layout == Layout::Cluster;
         if is_between_tables { BETWEEN_TABLES } else { 1 }
     }
 

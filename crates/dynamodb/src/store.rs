@@ -58,7 +58,7 @@ impl DynamoStore {
         let access = &self.reader.access;
         let Some(found) = describe::by_role(access).await? else { return Ok(None) };
         match self.layout() {
-            Layout::Teleport => {
+            Layout::Cluster => {
                 refuse_unless_teleport(access.table(), &found)?;
                 Ok(Some(Arc::clone(&self.teleport)))
             }
@@ -98,7 +98,7 @@ impl DynamoStore {
     async fn fill(&self, range: &Range, after: &Position, mut batch: Batch, fill_bytes: usize) -> Result<Batch> {
         let after = after.boundary().ok_or_else(|| Error::bug("cannot scan a range that was read to its end"))?;
         let last = match self.layout() {
-            Layout::Teleport => self.fill_keys(range, after, &mut batch, fill_bytes).await?,
+            Layout::Cluster => self.fill_keys(range, after, &mut batch, fill_bytes).await?,
             Layout::Raw => self.fill_segment(range, after, &mut batch, fill_bytes).await?,
         };
         batch.mark(last);
@@ -237,7 +237,7 @@ impl Store for DynamoStore {
     fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
         Box::pin(async move {
             let known = match self.layout() {
-                Layout::Teleport => bounds(name).is_some(),
+                Layout::Cluster => bounds(name).is_some(),
                 Layout::Raw => segment_of(name).is_some(),
             };
             let table = self.table().await?.filter(|_| known).ok_or_else(mismatch)?;

@@ -60,7 +60,7 @@ impl Coalesced {
                 continue;
             }
             // The table cannot hold an item with this key, so there is nothing to delete.
-            if row.op == Op::Delete && layout == Layout::Teleport && !can_store(row.key) {
+            if row.op == Op::Delete && layout == Layout::Cluster && !can_store(row.key) {
                 continue;
             }
             let action = action_of(row, keys, layout, now)?;
@@ -120,7 +120,7 @@ fn action_of(row: Row<'_>, keys: &Keys, layout: Layout, now: Micros) -> Result<A
         Op::Patch => Err(Error::bug("cannot write a partial row: DynamoDB accepts only whole items")),
         Op::Put => {
             let mut item = keys.attributes(row.key)?;
-            if layout == Layout::Teleport && View::of(row.body)?.expired(now) {
+            if layout == Layout::Cluster && View::of(row.body)?.expired(now) {
                 return Ok(Action::Delete(item));
             }
             item.extend(body::decode(row.body)?);
@@ -205,7 +205,7 @@ mod tests {
 
     fn coalesced(rows: &[(Op, &str, Vec<u8>)]) -> Result<Vec<String>> {
         let rows: Vec<_> = rows.iter().map(|(op, key, body)| (*op, key.as_bytes(), body.clone())).collect();
-        let coalesced = Coalesced::of(&changes(&Arc::default(), &rows), Layout::Teleport, NOW)?;
+        let coalesced = Coalesced::of(&changes(&Arc::default(), &rows), Layout::Cluster, NOW)?;
         let path = |item: &Attributes| item["FullPath"].as_s().unwrap().clone();
         let say = |(_, action): &(String, Action)| match action {
             Action::Delete(key) => format!("{} goes", path(key)),

@@ -117,11 +117,11 @@ async fn run_phases(
     if !matches!(plan, Plan::Pin { .. }) {
         covered_tables::prove(claimed, lanes, &tables).await?;
     }
-    waiting(PREPARE, pipeline.sink.prepare(&tables, first)).await?;
+    waiting(PREPARE, pipeline.sink.prepare(pipeline.converter.sink_tables(&tables), first)).await?;
     if let Plan::Pin { generation, resync } = plan {
         // The pin may have added new tables to the stream.
         tables = pin(claimed, generation, resync, lanes).await?;
-        waiting(PREPARE, pipeline.sink.prepare(&tables, first)).await?;
+        waiting(PREPARE, pipeline.sink.prepare(pipeline.converter.sink_tables(&tables), first)).await?;
         plan = if resync { Plan::Resync { generation } } else { Plan::Load { generation } };
     }
     pipeline.demote(plan == Plan::Follow).await?;
@@ -130,7 +130,7 @@ async fn run_phases(
         claimed.set_phase(Phase::Snapshot, Reason::Copying);
         snapshot::run(claimed, generation).await?;
     }
-    waiting(SETTLE, pipeline.sink.settle(&tables)).await?;
+    waiting(SETTLE, pipeline.sink.settle(pipeline.converter.sink_tables(&tables))).await?;
     let from = claimed.dispatcher.frontier().checkpoint().tail();
     let opened = waiting("the source to open its stream", pipeline.source.tail(&from, &claimed.pool)).await?;
     follow::run(claimed, tail.insert(opened).as_mut(), plan, &tables, repairs, made_progress).await

@@ -52,7 +52,7 @@ impl Codec for Etcd {
     }
 
     fn left_out(&self, key: &[u8], item: &Item) -> Result<Option<LeftOut>> {
-        Ok(match stored(Layout::Teleport, key, &item.value) > self.0.get() {
+        Ok(match stored(Layout::Cluster, key, &item.value) > self.0.get() {
             _ if item.value.is_empty() => Some(LeftOut::Empty),
             true => Some(LeftOut::TooLarge),
             false => None,

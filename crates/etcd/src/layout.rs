@@ -43,7 +43,7 @@ impl Keys {
     /// the layout's first key.
     pub fn first(&self, from: &[u8]) -> Vec<u8> {
         // `.` is the smaller of the two bytes with which Teleport's keys begin.
-        let from = if from.is_empty() && self.layout == Layout::Teleport { b"." } else { from };
+        let from = if from.is_empty() && self.layout == Layout::Cluster { b"." } else { from };
         let stored = [&self.prefix, from].concat();
         if stored.is_empty() { NO_END.to_vec() } else { stored }
     }
@@ -54,7 +54,7 @@ impl Keys {
         match (to.is_empty(), self.layout) {
             (false, _) => [&self.prefix, to].concat(),
             // Teleport's keys begin with `.` or `/`. The next byte after these two is `0`.
-            (true, Layout::Teleport) => [&self.prefix[..], b"0"].concat(),
+            (true, Layout::Cluster) => [&self.prefix[..], b"0"].concat(),
             (true, Layout::Raw) => after_all(&self.prefix),
         }
     }
@@ -77,7 +77,7 @@ impl Keys {
         let key = stored.strip_prefix(&self.prefix[..])?;
         match self.layout {
             Layout::Raw => Some(key),
-            Layout::Teleport => matches!(key.first(), Some(b'/' | b'.')).then_some(key),
+            Layout::Cluster => matches!(key.first(), Some(b'/' | b'.')).then_some(key),
         }
     }
 
@@ -88,7 +88,7 @@ impl Keys {
                 out.extend_from_slice(stored);
                 true
             }
-            Layout::Teleport => {
+            Layout::Cluster => {
                 let before = out.len();
                 let read = !stored.is_empty() && STANDARD.decode_vec(stored, out).is_ok();
                 if !read {
@@ -104,8 +104,8 @@ impl Keys {
     pub fn stored_value(&self, value: &[u8]) -> Option<Vec<u8>> {
         match self.layout {
             Layout::Raw => Some(value.to_vec()),
-            Layout::Teleport if value.is_empty() => None,
-            Layout::Teleport => Some(STANDARD.encode(value).into_bytes()),
+            Layout::Cluster if value.is_empty() => None,
+            Layout::Cluster => Some(STANDARD.encode(value).into_bytes()),
         }
     }
 }
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     fn teleport(prefix: &str) -> Keys {
-        Keys::new(Layout::Teleport, prefix.as_bytes())
+        Keys::new(Layout::Cluster, prefix.as_bytes())
     }
 
     fn text(value: &[u8]) -> String {

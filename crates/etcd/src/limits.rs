@@ -58,8 +58,7 @@ impl MeasuredLimits {
     /// Starts with the limits that `options` imply. A raw item may have any size, until the cluster refuses one.
     pub fn new(options: &Options) -> Self {
         let limits = Self::default();
-        if let Some(bytes) = options.max_message.or((options.layout == Layout::Teleport).then_some(ETCD_DEFAULT.bytes))
-        {
+        if let Some(bytes) = options.max_message.or((options.layout == Layout::Cluster).then_some(ETCD_DEFAULT.bytes)) {
             limits.largest.limit(bytes.saturating_sub(options.prefix.len()).max(MIN_OVERSIZED_ITEM));
         }
         limits
@@ -114,7 +113,7 @@ impl MeasuredLimits {
 /// Returns the size of an item as it is stored, without the prefix, in bytes.
 pub fn stored(layout: Layout, key: &[u8], value: &[u8]) -> usize {
     // Base64 turns three bytes into four.
-    let value = if layout == Layout::Teleport { value.len().div_ceil(3) * 4 } else { value.len() };
+    let value = if layout == Layout::Cluster { value.len().div_ceil(3) * 4 } else { value.len() };
     key.len() + value
 }
 
@@ -125,7 +124,7 @@ pub fn limits(max_txn: TxnSize, layout: Layout, prefix: usize, most_bytes: Optio
     let bytes = most_bytes.map_or(max_txn.bytes, |most| max_txn.bytes.min(most));
     let bytes = bytes.saturating_sub(RECORD + changes * (prefix + OP_OVERHEAD));
     // Base64 turns three bytes into four.
-    let bytes = if layout == Layout::Teleport { bytes / 4 * 3 } else { bytes };
+    let bytes = if layout == Layout::Cluster { bytes / 4 * 3 } else { bytes };
     Limits { changes, bytes: bytes.max(4 << 10), stage: false, in_flight: IN_FLIGHT }
 }
 
@@ -165,7 +164,7 @@ mod tests {
     #[test]
     fn full_commit_fits_the_server_limits() {
         for max_txn in [ETCD_DEFAULT, MAX_TXN, TxnSize { ops: 16, bytes: 300_000 }] {
-            for (layout, prefix) in [(Layout::Raw, 1), (Layout::Teleport, 200)] {
+            for (layout, prefix) in [(Layout::Raw, 1), (Layout::Cluster, 200)] {
                 let limits = limits(max_txn, layout, prefix, None);
                 assert!(limits.changes + RECORD_OPS <= max_txn.ops && !limits.stage);
                 let values = if layout == Layout::Raw { limits.bytes } else { limits.bytes.div_ceil(3) * 4 };

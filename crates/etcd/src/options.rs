@@ -61,7 +61,7 @@ impl Options {
             role,
             peers: peers.to_vec(),
             prefix: prefix.to_owned(),
-            layout: Layout::Teleport,
+            layout: Layout::Cluster,
             identity: None,
             authorities: None,
             insecure: false,

@@ -210,7 +210,14 @@ impl Reader {
     pub(crate) fn report_unreadable(&self, unreadable: u64) {
         if unreadable > 0 {
             let first = self.guess(|guess| !std::mem::replace(&mut guess.reported, true));
-            telemetry::unreadable(&self.cluster.options().stream, unreadable, first);
+            let stream = &self.cluster.options().stream;
+            telemetry::left_out(stream, "unreadable", unreadable);
+            if first {
+                tracing::warn!(
+                    pipeline = stream,
+                    "values that are empty or not base64 are left out: Teleport could not read them either"
+                );
+            }
         }
     }
 

@@ -128,7 +128,7 @@ fn what<'a>(row: Row<'a>, layout: Layout, now: Micros) -> Result<KeyWrite<'a>> {
         Op::Patch => return Err(Error::bug("cannot write changes: etcd accepts only whole rows, not patches")),
         Op::Put => {
             let body = Body::decode(row.body)?;
-            let unstorable = layout == Layout::Teleport && body.value.is_empty();
+            let unstorable = layout == Layout::Cluster && body.value.is_empty();
             let delete = unstorable || body.expired(now);
             if delete { KeyWrite::Delete } else { KeyWrite::Put(body.value, body.expires.map(bucket)) }
         }
@@ -183,7 +183,7 @@ mod tests {
     }
 
     fn teleport() -> Keys {
-        Keys::new(Layout::Teleport, b"/t/")
+        Keys::new(Layout::Cluster, b"/t/")
     }
 
     fn rows(rows: &[(Op, &str, Vec<u8>)]) -> Vec<String> {

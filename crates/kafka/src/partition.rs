@@ -13,7 +13,7 @@ use crate::topic::Topic;
 pub(crate) struct Partition {
     pub(crate) topic: Arc<Topic>,
     pub(crate) index: u16,
-    /// What the topic must hold for this destination, such as `teleport`; see [`State::contents`].
+    /// What the topic must hold for this destination, such as `cluster`; see [`State::contents`].
     pub(crate) contents: String,
 }
 

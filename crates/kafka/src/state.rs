@@ -58,7 +58,7 @@ pub(crate) struct State {
     pub(crate) identity: String,
     /// A random id that the capture replaces when the topic has lost records. A new id makes all appliers resync.
     pub(crate) lineage: String,
-    /// What the records hold: `teleport`, or `raw <backend>`.
+    /// What the records hold: `cluster`, or `raw <backend>`.
     pub(crate) contents: String,
     /// The end of each partition.
     pub(crate) ends: Vec<LogPosition>,

@@ -38,7 +38,7 @@ pub(crate) struct KafkaStore {
 /// Returns the tables that the capture covers.
 pub(crate) fn tables(topic: &Topic, metadata: &mut Metadata) -> Result<Vec<Arc<Table>>> {
     let ids: Vec<TableId> = match (topic.options.layout, &metadata.state) {
-        (Layout::Teleport, _) => vec![0],
+        (Layout::Cluster, _) => vec![0],
         (Layout::Raw, state) => state.iter().flat_map(|state| state.tables.values().copied()).collect(),
     };
     ids.into_iter().map(|id| topic.table(metadata, id)).collect()
@@ -54,7 +54,7 @@ impl Role {
     fn id(&self, topic: &Topic, table: &Arc<Table>) -> Result<TableId> {
         match self {
             Self::Capture(catalog) => catalog.id(table),
-            Self::Applier(_) if topic.options.layout == Layout::Teleport => Ok(0),
+            Self::Applier(_) if topic.options.layout == Layout::Cluster => Ok(0),
             Self::Applier(_) => {
                 let tables = topic.cached().tables;
                 tables.iter().find(|(_, other)| *other == table).map(|(id, _)| *id).ok_or_else(|| altered(table))

@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::facts::Facts;
 use driftless_core::endpoint::{
-    Database, Inspect, PipelineOptions, Side, SinkEndpoint, Slot, SourceEndpoint, settings_of,
+    Database, Facts, Inspect, PipelineOptions, Side, SinkEndpoint, Slot, SourceEndpoint, settings_of,
 };
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Finding, Layout, Level, Table, Unseen};
@@ -139,7 +138,7 @@ impl Inspect for Server {
             // The encoding, and objects such as triggers, matter only in the raw layout: Teleport's items are bytes,
             // and driftless creates all of Teleport's tables. Audit events from another backend have no tables to
             // compare.
-            if self.options.layout == Layout::Teleport || (self.side == Side::Sink && self.raw_source.is_none()) {
+            if self.options.layout == Layout::Cluster || (self.side == Side::Sink && self.raw_source.is_none()) {
                 return Ok(Facts { clock_ahead, ..Facts::default() });
             }
             let name = |table: &Arc<Table>| Shape::of(table).map(|shape| shape.table_name());

@@ -79,7 +79,7 @@ impl Options {
             change_feed_conn_string: None,
             secrets: Vec::new(),
             auth_mode: AuthMode::Password,
-            layout: Layout::Teleport,
+            layout: Layout::Cluster,
             is_audit: false,
             has_siblings: false,
             tables: Vec::new(),
@@ -98,7 +98,7 @@ impl Options {
     /// Returns the layout that decides the settings for creating a missing database. For an audit database, returns the
     /// Teleport layout: Teleport creates its audit database with the same settings as its backend database.
     pub fn database_layout(&self) -> Layout {
-        if self.is_audit { Layout::Teleport } else { self.layout }
+        if self.is_audit { Layout::Cluster } else { self.layout }
     }
 
     /// Returns the name of this stream's replication slot: `driftless_<name>`. If PostgreSQL would not accept that

@@ -7,7 +7,7 @@ use driftless_core::endpoint::{
     PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
 };
 use driftless_core::error::Result;
-use driftless_core::model::Layout;
+use driftless_core::model::{Dataset, Layout};
 use driftless_core::yaml::Section;
 use serde_json::Value;
 
@@ -19,7 +19,7 @@ use crate::{AuthMode, Options, audit, endpoint};
 const AUTH_MODES: [(&str, AuthMode); 3] =
     [("", AuthMode::Password), ("azure", AuthMode::Azure), ("gcp-cloudsql", AuthMode::GcpCloudSql)];
 
-pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
+pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Arc<dyn Settings>> {
     keys.accept(&[
         "change_feed_poll_interval",
         "change_feed_batch_size",
@@ -31,7 +31,7 @@ pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
         "azure_client_id",
     ]);
     let auth_mode = keys.choice("auth_mode", &AUTH_MODES)?.unwrap_or_default();
-    let (layout, is_audit) = keys.layout_or_audit()?;
+    let (layout, is_audit) = (dataset.layout(), dataset == Dataset::Audit);
     const MEANING: &str = "a PostgreSQL connection string such as postgresql://user@host/database";
     let own = keys.required_secret("conn_string", MEANING)?;
     let feed = keys.secret("change_feed_conn_string")?.filter(|feed| !feed.reveal().is_empty());
@@ -115,7 +115,7 @@ fn audit_tables(keys: &Section<'_>) -> Result<Vec<String>> {
 fn tables(keys: &Section<'_>, layout: Layout, side: Side) -> Result<Vec<String>> {
     let tables = keys.texts("tables")?.unwrap_or_default();
     match (layout, side) {
-        (Layout::Teleport, _) if !tables.is_empty() => {
+        (Layout::Cluster, _) if !tables.is_empty() => {
             return Err(keys.wrong("tables", "works only with `layout: raw`"));
         }
         (Layout::Raw, Side::Source) if tables.is_empty() => {

@@ -8,13 +8,13 @@ use driftless_core::endpoint::{
     PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
 };
 use driftless_core::error::Result;
-use driftless_core::model::Layout;
+use driftless_core::model::{Dataset, Layout};
 use driftless_core::yaml::Section;
 use serde_json::Value;
 
 use crate::{Journal, Options, Sync, endpoint};
 
-pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
+pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Arc<dyn Settings>> {
     // driftless ignores these: they control Teleport's own poller and cache.
     keys.accept(&["buffer_size", "poll_stream_period"]);
     let path = keys.required("path", "the directory that holds sqlite.db, such as /var/lib/teleport/backend")?;
@@ -27,7 +27,7 @@ pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
     let timeout = keys.number("busy_timeout", 0, 3_600_000)?.map(|millis| Duration::from_millis(millis.unsigned_abs()));
     options.busy_timeout = timeout.unwrap_or(options.busy_timeout);
     options.events_off = keys.boolean("events_off")?.unwrap_or(false);
-    if keys.layout()? == Layout::Raw {
+    if dataset.layout() == Layout::Raw {
         return Err(keys.wrong(
             "layout",
             "must be teleport for a SQLite file; the value raw is for PostgreSQL, etcd and DynamoDB",
@@ -43,7 +43,7 @@ impl Settings for Options {
     }
 
     fn layout(&self) -> Layout {
-        Layout::Teleport
+        Layout::Cluster
     }
 
     fn equals(&self, other: &dyn Settings) -> bool {

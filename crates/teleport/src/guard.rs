@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use driftless_core::convert::{AUTH_SERVERS, Codec};
+use driftless_core::convert::Codec;
 use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::guard::{CheckpointEdit, Guard};
@@ -26,6 +26,8 @@ use driftless_core::source::Fut;
 use driftless_core::store::{Range, Store};
 use parking_lot::{Mutex, MutexGuard};
 
+/// The prefix of the keys under which a cluster's auth servers write their heartbeats.
+pub const AUTH_SERVERS: &[u8] = b"/authservers/";
 /// LIMIT: bytes of a page. A heartbeat has about 500 bytes, and a cluster has a few auth servers.
 const PAGE_BYTES: usize = 4 << 10;
 

@@ -70,7 +70,7 @@ impl PastRun<'_> {
     /// # Errors
     /// Config, if there are such items.
     pub(super) async fn refuse_leftovers(&self, sink: &SinkEndpoint) -> Result<()> {
-        if self.configured.dst.layout() != Layout::Teleport {
+        if self.configured.dst.layout() != Layout::Cluster {
             return Ok(());
         }
         let filter = Filter::new(&self.configured.rules)?;

@@ -198,7 +198,7 @@ async fn contents(route: &Route) -> Result<Contents> {
 /// Returns a new receipt with the settings that auth servers need to use the destination.
 fn new_receipt(config: &Config, pipeline: &Pipeline) -> Receipt {
     let mut receipt = Receipt { pipeline: pipeline.name.clone(), ..Receipt::default() };
-    if pipeline.dst.layout() == Layout::Teleport {
+    if pipeline.dst.layout() == Layout::Cluster {
         let kind = ("type", pipeline.dst.backend().to_string().into());
         let keys = pipeline.dst.storage().into_iter().chain([kind]);
         receipt.storage = keys.map(|(key, value)| (key.to_owned(), value)).collect();
@@ -301,7 +301,7 @@ pub async fn promote(
 /// # Errors
 /// Config, with the names of both.
 pub fn refuse_two_copies_of_a_cluster(config: &Config) -> Result<()> {
-    for one in config.pipelines.iter().filter(|one| one.dst.layout() == Layout::Teleport) {
+    for one in config.pipelines.iter().filter(|one| one.dst.layout() == Layout::Cluster) {
         let is_twin = |name: &&String| **name != one.name && config.pipelines.iter().any(|two| two.name == **name);
         if let Some(twin) = one.shares.iter().find(is_twin) {
             return Err(Error::config(format!(

@@ -1,4 +1,4 @@
-//! The sink of every store that has small transactions with conditions, such as etcd and DynamoDB.
+//! The sink of every store that has small transactions with conditions.
 //!
 //! A backend implements [`Records`] and [`Lane`]: it reads the records of a stream, and changes them in one
 //! transaction. The transaction fails if another process has changed the records in the meantime. This module decides

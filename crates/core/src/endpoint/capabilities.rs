@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use super::facts::Facts;
 use crate::convert::Largest;
 use crate::error::Result;
 use crate::model::{Finding, Table, Unseen};
@@ -99,6 +98,21 @@ pub type Replicas = (String, Vec<String>);
 /// takes a while to appear in all lists.
 fn are_replicas((one, its_others): &Replicas, (other, others): &Replicas) -> bool {
     its_others.contains(other) || others.contains(one)
+}
+
+/// Facts about one side of a copy.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Facts {
+    /// Seconds by which the server's clock is ahead of this machine's; `None` if there is no server whose clock could
+    /// be read.
+    pub clock_ahead: Option<i64>,
+    /// The store's text encoding; `None` if it does not matter.
+    pub encoding: Option<String>,
+    /// The database objects that belong to the tables, such as views. Each has a type (`view`) and a name.
+    pub objects: Vec<(String, String)>,
+    /// The attribute that holds the time at which an item expires. `Some(None)`: the store's items never expire.
+    /// `None`: the store has no such setting, or does not exist yet.
+    pub expiry: Option<Option<String>>,
 }
 
 #[cfg(test)]

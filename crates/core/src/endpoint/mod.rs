@@ -7,7 +7,7 @@
 //! some backends have is a capability with a type of its own, such as a [`Slot`] or a [`Database`].
 
 mod capabilities;
-pub mod facts;
+
 mod listed_tables;
 mod lost;
 mod registration;
@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-pub use self::capabilities::{Capacity, Database, Inspect, Replicas, Slot, WriteUnits, are_mirrored};
-pub use self::registration::{EventCodec, RawConverter, Registration};
+pub use self::capabilities::{Capacity, Database, Facts, Inspect, Replicas, Slot, WriteUnits, are_mirrored};
+pub use self::registration::{EventCodec, RawConverter, ReadSettings, Registration};
 pub use self::settings::{Manage, PipelineOptions, Settings, Side, SourceTraits, settings_of};
 pub use self::topic::{TopicReader, TopicWriter};
 use crate::control::{ControlRecord, ControlStore};

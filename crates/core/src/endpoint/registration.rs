@@ -5,11 +5,14 @@ use std::sync::Arc;
 use super::{Settings, Side};
 use crate::convert::{Codec, Converter, Events, Largest};
 use crate::error::Result;
-use crate::model::Backend;
+use crate::model::{Backend, Dataset};
 use crate::yaml::Section;
 
 /// Creates a converter for `layout: raw`. The argument is the size of the largest item that the destination takes.
 pub type RawConverter = fn(&Largest) -> Arc<dyn Converter>;
+
+/// Reads the keys of a side, except `type` and `layout`.
+pub type ReadSettings = fn(Section<'_>, Side, Dataset) -> Result<Arc<dyn Settings>>;
 
 /// Creates the codec for `layout: audit`.
 pub type EventCodec = fn() -> Result<Arc<dyn Events>>;
@@ -21,12 +24,12 @@ pub struct Registration {
     /// Other values of `type` that mean this backend.
     pub aliases: &'static [&'static str],
     /// Reads the settings of one side from its keys in the configuration.
-    pub read: fn(Section<'_>, Side) -> Result<Arc<dyn Settings>>,
-    /// Creates the codec, which reads and writes Teleport's items as this backend stores them. The argument is the size
+    pub read: ReadSettings,
+    /// Creates the codec, which reads and writes a cluster's items as this backend stores them. The argument is the size
     /// of the largest item that the destination takes.
     pub codec: fn(&Largest) -> Result<Arc<dyn Codec>>,
     /// Creates the converter for `layout: raw`; `None` if this backend does not support that layout.
     pub raw: Option<RawConverter>,
-    /// Creates the codec for `layout: audit`; `None` if Teleport stores no audit events in this backend.
+    /// Creates the codec for `layout: audit`; `None` if a cluster stores no audit events in this backend.
     pub events: Option<EventCodec>,
 }

@@ -32,11 +32,11 @@ impl fmt::Display for Side {
 /// What driftless may create at the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Manage {
-    /// PostgreSQL: whether driftless may create the replication slot.
+    /// Whether driftless may create the replication slot.
     pub slot: bool,
-    /// PostgreSQL: whether driftless may create the publication.
+    /// Whether driftless may create the publication.
     pub publication: bool,
-    /// DynamoDB: whether driftless may turn on the table's stream.
+    /// Whether driftless may turn on the table's stream.
     pub stream: bool,
 }
 
@@ -63,6 +63,8 @@ pub struct PipelineOptions<'a> {
     pub readers: usize,
     /// Whether a journal keeps the source's changes.
     pub journaled: bool,
+    /// The prefix of the keys that a guard must see, whichever slice of a topic holds them.
+    pub heartbeat_prefix: &'static [u8],
 }
 
 /// What is known about a source before it is opened.
@@ -93,7 +95,7 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
     /// Returns how the store holds its items.
     fn layout(&self) -> Layout;
 
-    /// Whether the store holds Teleport's audit events (`layout: audit`). Then [`Settings::layout`] is raw.
+    /// Whether the store holds a cluster's audit events (`layout: audit`). Then [`Settings::layout`] is raw.
     fn is_audit(&self) -> bool {
         false
     }
@@ -156,13 +158,13 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
         1
     }
 
-    /// Returns the keys that an auth server needs under `storage:` in `teleport.yaml` to use this store, except `type`.
+    /// Returns the keys that an auth server needs under `storage:` to use this store, except `type`.
     /// Contains no password.
     fn storage(&self) -> Vec<(&'static str, Value)> {
         Vec::new()
     }
 
-    /// Returns the values of the Helm chart `teleport-cluster` that select this store. Empty if the chart has no such
+    /// Returns the values of the cluster's Helm chart that select this store. Empty if the chart has no such
     /// values; then the operator passes the section `storage:` to the chart.
     fn chart_values(&self) -> Vec<(&'static str, String)> {
         Vec::new()

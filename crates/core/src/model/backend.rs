@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// The name of a backend, such as `sqlite`. Each backend defines its own.
+/// The name of a backend. Each backend defines its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Backend(pub &'static str);
 
@@ -12,12 +12,12 @@ impl fmt::Display for Backend {
     }
 }
 
-/// The format of the data in a store: Teleport's own, or any other.
+/// The format of the data in a store: a cluster's own, or any other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 pub enum Layout {
-    /// The format in which Teleport stores its items in the backend.
+    /// The format in which a cluster stores its items in the backend.
     #[default]
-    Teleport,
+    Cluster,
     /// Any table or prefix. Its bodies are copied unchanged.
     Raw,
 }
@@ -25,8 +25,27 @@ pub enum Layout {
 impl fmt::Display for Layout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Teleport => "teleport",
+            Self::Cluster => "cluster",
             Self::Raw => "raw",
         })
+    }
+}
+
+/// What a side holds, as its key `layout` says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum Dataset {
+    /// A cluster's state.
+    #[default]
+    Cluster,
+    /// A cluster's audit events.
+    Audit,
+    /// Any other data.
+    Raw,
+}
+
+impl Dataset {
+    /// Returns the format of the data. A backend treats audit events as a raw table.
+    pub fn layout(self) -> Layout {
+        if self == Self::Cluster { Layout::Cluster } else { Layout::Raw }
     }
 }

@@ -137,7 +137,7 @@ pub enum Steps {
     /// The key of the change. For scans in key order.
     Key,
     /// The change's cursor: an encoding of its key that sorts in scan order; see [`Batch::push_scanned`]. For stores
-    /// whose scan order is not the byte order of the keys, such as PostgreSQL with signed numbers as keys.
+    /// whose scan order is not the byte order of the keys, such as a table with signed numbers as keys.
     Cursor,
 }
 

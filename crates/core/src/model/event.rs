@@ -1,4 +1,4 @@
-//! An event of Teleport's audit log, in the form that all backends share.
+//! An event of a cluster's audit log, in the form that all backends share.
 
 use serde_json::{Map, Value};
 use uuid::Uuid;
@@ -46,7 +46,7 @@ fn same_members(one: &Map<String, Value>, other: &Map<String, Value>) -> bool {
     one.len() == other.len() && one.iter().all(|(name, one)| other.get(name).is_some_and(|other| same(one, other)))
 }
 
-/// Compares two JSON values. `1.0` equals `1`, because DynamoDB does not tell them apart.
+/// Compares two JSON values. `1.0` equals `1`, because some backends do not tell them apart.
 fn same(one: &Value, other: &Value) -> bool {
     match (one, other) {
         (Value::Number(one), Value::Number(other)) if one.is_f64() || other.is_f64() => one.as_f64() == other.as_f64(),

@@ -11,7 +11,7 @@ pub struct Item {
     /// The value, as opaque bytes.
     pub value: Vec<u8>,
     /// When the item expires, in **nanoseconds** since the Unix epoch; `None` if never. Nanoseconds are the finest unit
-    /// of any backend (SQLite). A sink with a coarser unit rounds up.
+    /// of any backend. A sink with a coarser unit rounds up.
     pub expires: Option<i128>,
     /// The revision, as opaque bytes that are only compared for equality. Empty if the source has none.
     pub revision: Vec<u8>,

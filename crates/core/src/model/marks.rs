@@ -194,7 +194,7 @@ mod tests {
             (CheckpointEntry::Scope("x"), "!scope/x"),
             (CheckpointEntry::Table(""), "!table/"),
             (CheckpointEntry::Table("1/2"), "!table/1/2"),
-            (CheckpointEntry::Ended("dynamodb/t/shard"), "!over/dynamodb/t/shard"),
+            (CheckpointEntry::Ended("table/shard"), "!over/table/shard"),
             (CheckpointEntry::Replaced, "!replaced"),
             (CheckpointEntry::Cloned("x/12"), "!cloned/x/12"),
             (CheckpointEntry::Heartbeat("a/b"), "!heartbeat/a/b"),

@@ -17,7 +17,7 @@ mod promotion;
 mod shown;
 mod slice;
 
-pub use backend::{Backend, Layout};
+pub use backend::{Backend, Dataset, Layout};
 pub use batch::{Batch, Buffers, Change, Draft, Edit, Mark, Op, Recycler, Row, Steps, Table};
 pub use changes::{Changes, Commit};
 pub use checkpoint::Checkpoint;

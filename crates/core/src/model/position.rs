@@ -8,7 +8,7 @@ use crate::error::{Error, Result};
 
 /// The name of a partition: one totally ordered sequence of changes in a source.
 ///
-/// The name contains the *lineage* of the sequence, such as PostgreSQL's system identifier and slot, or SQLite's file
+/// The name contains the *lineage* of the sequence, such as a server's identifier and slot, or a file's
 /// identity and log generation. So positions of two lineages are never compared by accident. Names that start with `!`
 /// belong to the engine; [`crate::model::CheckpointEntry`] lists them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

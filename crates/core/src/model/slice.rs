@@ -1,4 +1,4 @@
-//! A *slice* is the set of keys that one partition of a Kafka topic holds.
+//! A *slice* is the set of keys that one partition of a topic holds.
 //!
 //! A pipeline that reads from a topic has one stream for each slice. These streams are *siblings*. They write to the
 //! same destination, but never to the same key.

@@ -184,7 +184,7 @@ impl<'a> Section<'a> {
         self.context.error(self.line, format!("`{key}` is missing{}; it must be {meaning}", self.location))
     }
 
-    /// Reads `true` or `false`. Also accepts `yes`, `no`, `on` and `off`, as Teleport does.
+    /// Reads `true` or `false`. Also accepts `yes`, `no`, `on` and `off`, as YAML 1.1 does.
     pub fn boolean(&self, key: &'static str) -> Result<Option<bool>> {
         self.parsed(key, "true or false", |value| matches!(value, Value::Bool(_)), |text| text.parse().ok())
     }
@@ -232,20 +232,6 @@ impl<'a> Section<'a> {
         };
         let found = words.iter().find(|(word, _)| word.eq_ignore_ascii_case(&given));
         found.map(|(_, value)| Some(*value)).ok_or_else(|| self.wrong(key, format!("must be {}", expected())))
-    }
-
-    /// Reads the setting `layout` of a backend that holds no audit events.
-    pub fn layout(&self) -> Result<Layout> {
-        let what = "can be `audit` only for dynamodb and postgresql; Teleport keeps no audit events in this backend";
-        let (layout, is_audit) = self.layout_or_audit()?;
-        if is_audit { Err(self.wrong("layout", what)) } else { Ok(layout) }
-    }
-
-    /// Reads the key `layout`. Returns the layout, and whether the value is `audit`. `audit` gives [`Layout::Raw`].
-    pub fn layout_or_audit(&self) -> Result<(Layout, bool)> {
-        let words =
-            [("teleport", (Layout::Teleport, false)), ("raw", (Layout::Raw, false)), ("audit", (Layout::Raw, true))];
-        Ok(self.choice("layout", &words)?.unwrap_or_default())
     }
 
     /// Reads a list of texts. A single text counts as a list of one.
@@ -310,7 +296,7 @@ impl<'a> Section<'a> {
         self.node(key).map(|node| Section::new(self.context, key, node)).transpose()
     }
 
-    /// Marks `keys` as known without reading them. Use it for keys that only Teleport needs.
+    /// Marks `keys` as known without reading them. Use it for keys that only the cluster needs.
     pub fn accept(&self, keys: &[&'static str]) {
         for key in keys {
             self.node(key);

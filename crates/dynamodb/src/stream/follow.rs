@@ -275,7 +275,9 @@ impl Follower {
                 return Ok(());
             }
             Err(ReadError::Throttled) => {
-                telemetry::stream_refused(&self.streams.access().options().stream);
+                let pipeline = &self.streams.access().options().stream;
+                metrics::counter!(names::STREAM_REFUSED, "pipeline" => pipeline.clone()).increment(1);
+                tracing::debug!(pipeline, "a shard throttled a request; reading it less often for a while");
                 let since = *reader.throttled.get_or_insert(now);
                 if now >= since + REPORT_THROTTLING {
                     self.shared.set_problem(Some(format!(

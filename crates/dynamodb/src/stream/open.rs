@@ -107,7 +107,7 @@ fn advice(options: &Options) -> String {
         options.table
     );
     match options.layout {
-        Layout::Teleport => format!("{by_hand}; Teleport also turns one on when it opens the table"),
+        Layout::Cluster => format!("{by_hand}; Teleport also turns one on when it opens the table"),
         Layout::Raw => by_hand,
     }
 }

@@ -135,14 +135,15 @@ impl Runner {
                     failpoint::reach("commit-built");
                 }
                 self.report.sent(&commit);
-                self.answers.push_back(self.writer.commit(commit));
+                self.answers.push_back(self.writer.commit(rekeyed(&self.lane, commit)));
             }
             Action::Stage(changes) => {
                 while !self.answers.is_empty() {
                     self.wait_for_answer(0).await?;
                 }
                 let changes = self.resolve_staged(changes).await?;
-                let stage = self.writer.stage(&changes);
+                let sent = self.lane.converter.rekey(&changes).map_or_else(|| Arc::clone(&changes), Arc::new);
+                let stage = self.writer.stage(&sent);
                 let staged = collect_while(&mut self.lane, &self.inbox, self.clock.as_ref(), stage);
                 let staged = waiting("the destination to take a part of a large transaction", staged);
                 self.heartbeat.during(staged).await??;
@@ -233,7 +234,7 @@ impl Runner {
             }
             let sent = self.lane.in_flight().len() - unsent;
             let again: Vec<_> = self.lane.in_flight().take(sent).map(Arc::clone).collect();
-            self.answers.extend(again.into_iter().map(|commit| self.writer.commit(commit)));
+            self.answers.extend(again.into_iter().map(|commit| self.writer.commit(rekeyed(&self.lane, commit))));
         }
         Ok(())
     }
@@ -355,4 +356,10 @@ pub fn run_on_thread(mut runner: Runner, runtime: &tokio::runtime::Handle) -> Re
             runner.lane.push(work);
         }
     }
+}
+
+/// Returns `commit` with the sink's keys.
+fn rekeyed(lane: &Lane, commit: Arc<Commit>) -> Arc<Commit> {
+    let Some(changes) = lane.converter.rekey(&commit.changes) else { return commit };
+    Arc::new(Commit { number: commit.number, changes, forget: commit.forget.clone(), upto: commit.upto.clone() })
 }

@@ -73,7 +73,7 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
     if has_copy && !resumes {
         refuse_added_items(claimed, lanes, true).await?;
     }
-    waiting(PREPARE, pipeline.sink.prepare(&tables, first)).await?;
+    waiting(PREPARE, pipeline.sink.prepare(pipeline.converter.sink_tables(&tables), first)).await?;
     let (store, one_moment) = snapshot::view(pipeline).await?;
     pipeline.demote(false).await?;
     let walk = if resumes { last } else { begin(claimed, lanes, newest + 1, is_seeded).await? };
@@ -84,7 +84,7 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
     snapshot::copy(claimed, walk, &store, &mut |page| count(converter, now, page, &mut copied)).await?;
     let loaded = copied.items;
     copied.written = loaded;
-    waiting(SETTLE, pipeline.sink.settle(&tables)).await?;
+    waiting(SETTLE, pipeline.sink.settle(pipeline.converter.sink_tables(&tables))).await?;
     // Skip the comparison if one pass has copied the source's state at one moment into an empty destination: the two
     // cannot differ.
     if !(one_moment && first) || lanes.iter().any(plan::has_data) {
@@ -98,7 +98,7 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
         copied.removed = tally.extra - tally.kept;
         copied.kept = tally.kept;
         copied.keys = keys;
-        pipeline.sink.settle(&tables).await?;
+        pipeline.sink.settle(pipeline.converter.sink_tables(&tables)).await?;
     }
     let marks = [CheckpointEntry::Loaded.id(), plan::cloned(&pipeline.settings.scope.extent, &copied.keys)];
     snapshot::finish(claimed, walk, &marks).await?;

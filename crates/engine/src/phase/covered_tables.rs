@@ -58,7 +58,7 @@ fn has_all_changes(mark: &Position, stamp: &Stamp) -> bool {
 /// PositionLost, if the copy or the sink lacks rows.
 pub(crate) async fn prove(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], tables: &[Arc<Table>]) -> Result<()> {
     let mut upto = missing_marks(lanes, &streamed(claimed.pipeline.source_store.as_ref(), tables))?;
-    let lost = claimed.pipeline.sink.lost(tables).await?;
+    let lost = claimed.pipeline.sink.lost(claimed.pipeline.converter.sink_tables(tables)).await?;
     if !lost.is_empty() && claimed.pipeline.settings.mode == Mode::Overlay {
         return Err(Error::config(format!(
             "cannot continue an unfinished restore or replay: the destination has lost the tables {}; recover these \

@@ -98,7 +98,7 @@ pub(crate) async fn run(
         record_consistent(claimed, &mut tasks.consistency)?;
         if declare_consistent(claimed, &mut tasks.consistency) {
             *made_progress = true;
-            tasks.building = Some(claimed.pipeline.sink.settle(tables));
+            tasks.building = Some(claimed.pipeline.sink.settle(claimed.pipeline.converter.sink_tables(tables)));
         }
         publish_state(claimed, &tasks.consistency);
 

@@ -58,7 +58,10 @@ pub async fn refusals(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> R
         foreign,
     };
     let first = matches!(plan, Plan::Pin { resync: false, .. } | Plan::Load { .. });
-    if let Some(refused) = ok_or_record(&mut found.sink, pipeline.sink.preflight(&claim, &tables, first).await) {
+    if let Some(refused) = ok_or_record(
+        &mut found.sink,
+        pipeline.sink.preflight(&claim, pipeline.converter.sink_tables(&tables), first).await,
+    ) {
         found.sink.extend(refused);
     }
     found

@@ -12,7 +12,7 @@ use driftless_core::endpoint::{
     PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
 };
 use driftless_core::error::Result;
-use driftless_core::model::{Layout, is_loopback};
+use driftless_core::model::{Dataset, Layout, is_loopback};
 use driftless_core::yaml::Section;
 use serde_json::Value;
 
@@ -31,10 +31,10 @@ pub struct EtcdSettings {
 /// The prefix of driftless' own records in a destination. It never holds data.
 const OURS: &str = "/driftless/";
 
-pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
+pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Arc<dyn Settings>> {
     // These control Teleport's own cache and client pool.
     keys.accept(&["buffer_size", "client_pool_size"]);
-    let (layout, insecure) = (keys.layout()?, keys.boolean("insecure")?.unwrap_or(false));
+    let (layout, insecure) = (dataset.layout(), keys.boolean("insecure")?.unwrap_or(false));
     let file = |key| Ok(keys.text(key)?.filter(|path| !path.is_empty()).map(PathBuf::from));
     let both = |one: &'static str, other: &'static str, has_one: bool, has_other: bool| match (has_one, has_other) {
         (true, false) => Err(keys.wrong(one, format!("needs `{other}` beside it"))),
@@ -190,7 +190,7 @@ fn address(text: &str) -> Option<(&str, u16)> {
 fn prefix(keys: &Section<'_>, layout: Layout, side: Side) -> Result<Option<String>> {
     const MEANING: &str = "the beginning of every key, such as /teleport/";
     let prefix = match (layout, side) {
-        (Layout::Teleport, _) => {
+        (Layout::Cluster, _) => {
             let prefix = keys.required("prefix", MEANING)?;
             // Like Teleport, adds a missing first slash, and leaves the rest as it is, even two slashes.
             Some(if prefix.starts_with('/') { prefix } else { format!("/{prefix}") })
@@ -201,7 +201,7 @@ fn prefix(keys: &Section<'_>, layout: Layout, side: Side) -> Result<Option<Strin
         })?),
     };
     // In Teleport's layout, the rest of a key begins with a slash.
-    let after = if layout == Layout::Teleport { "/" } else { "" };
+    let after = if layout == Layout::Cluster { "/" } else { "" };
     if prefix.as_ref().is_some_and(|prefix| format!("{prefix}{after}").starts_with(OURS)) {
         return Err(keys.wrong("prefix", format!("is under {OURS}, where driftless keeps its own records")));
     }

@@ -105,7 +105,7 @@ impl Records for Prefix {
 
         for row in answer.0.kvs.iter().filter(|row| row.key != ours) {
             let other = PipelineRecord::from_manifest(&row.value).map_err(|error| error.during(attempt))?;
-            let layout = if other.scope.layout.starts_with("raw ") { Layout::Raw } else { Layout::Teleport };
+            let layout = if other.scope.layout.starts_with("raw ") { Layout::Raw } else { Layout::Cluster };
             let there = span(layout, &other.target);
             let before = |end: &[u8], first: &[u8]| end != b"\0" && end <= first;
             if !before(&here.1, &there.0) && !before(&there.1, &here.0) {

@@ -296,7 +296,9 @@ impl Follower {
 
     /// Opens another watch, at another peer if there is one.
     async fn reconnect(&mut self, why: &Error) -> Result<()> {
-        telemetry::watch_lost(&self.reader.cluster.options().stream, why);
+        let stream = &self.reader.cluster.options().stream;
+        metrics::counter!(names::WATCHES_LOST, "pipeline" => stream.clone()).increment(1);
+        tracing::warn!(pipeline = stream, %why, "a watch was lost; starting a new one, at another peer if there is one");
         self.send_batch().await?;
         self.ahead = ReadAhead::new(Instant::now());
         self.reader.cluster.forget(&self.link.live);

@@ -34,7 +34,7 @@ fn rig_of(server: &'static Etcd, layout: Layout) -> Rig {
             let stored = |key: &Vec<u8>| [prefix.as_bytes(), key].concat();
             let value = |value: &Vec<u8>| match layout {
                 Layout::Raw => value.clone(),
-                Layout::Teleport => etcd::base64(value).into_bytes(),
+                Layout::Cluster => etcd::base64(value).into_bytes(),
             };
             server.write(&all.iter().map(|(key, v)| (stored(key), v.as_ref().map(value))).collect::<Vec<_>>());
         }),
@@ -60,7 +60,7 @@ mod items {
     use super::*;
 
     async fn rig() -> Rig {
-        rig_of(etcd::wide(), Layout::Teleport)
+        rig_of(etcd::wide(), Layout::Cluster)
     }
 
     // Without the tests that need an empty value, which this layout cannot hold.

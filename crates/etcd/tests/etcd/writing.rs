@@ -44,7 +44,7 @@ impl Rig {
             stream: self.stream(),
             lane: 0,
             owner: Owner("test".into()),
-            scope: Scope { layout: "teleport sqlite etcd".into(), extent: "all".into(), lanes: 1, history: None },
+            scope: Scope { layout: "cluster sqlite etcd".into(), extent: "all".into(), lanes: 1, history: None },
             seen_epoch,
             seen_commit: None,
             foreign: false,
@@ -109,7 +109,7 @@ async fn commits_use_the_servers_limits_and_never_exceed_them() {
         (etcd::wide(), 1000, 1_572_864),
         (&small, 20, 400_000),
     ] {
-        for layout in [Layout::Teleport, Layout::Raw] {
+        for layout in [Layout::Cluster, Layout::Raw] {
             let configured = (bytes != 1_572_864).then_some(bytes);
             let rig = into(server, |options| (options.layout, options.max_message) = (layout, configured));
             let (_, mut writer) = rig.claim(None).await;
@@ -351,10 +351,10 @@ async fn two_streams_cannot_write_to_the_same_keys() {
     rig.claim(None).await;
     let inner = format!("{}/inner/", rig.prefix);
     for (prefix, layout, taken) in [
-        (rig.prefix.clone(), Layout::Teleport, true),
-        (inner, Layout::Teleport, true),
+        (rig.prefix.clone(), Layout::Cluster, true),
+        (inner, Layout::Cluster, true),
         (rig.prefix.clone(), Layout::Raw, true),
-        (format!("{}x/", rig.prefix.trim_end_matches('/')), Layout::Teleport, false),
+        (format!("{}x/", rig.prefix.trim_end_matches('/')), Layout::Cluster, false),
     ] {
         let mut other = into(server, |options| {
             options.prefix.clone_from(&prefix);

@@ -73,10 +73,17 @@ fn catalog(layout: Layout, pipeline: &PipelineOptions<'_>) -> Result<Catalog> {
     let backend = pipeline.source.backend();
     let no_columns = || Error::bug(format!("cannot read {backend} as columns"));
     let columns = match layout {
-        Layout::Teleport => Arc::new(ItemColumns(convert::item)),
+        Layout::Cluster => Arc::new(ItemColumns(convert::item)),
         Layout::Raw => pipeline.source.columns().ok_or_else(no_columns)?,
     };
-    Ok(Catalog { backend, layout, columns, prepared: Mutex::default(), progress: Mutex::default() })
+    Ok(Catalog {
+        backend,
+        layout,
+        heartbeat_prefix: pipeline.heartbeat_prefix,
+        columns,
+        prepared: Mutex::default(),
+        progress: Mutex::default(),
+    })
 }
 
 /// Implements [`Inspect`] for a side that is a topic.

@@ -8,7 +8,7 @@ use driftless_core::endpoint::{
     PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits,
 };
 use driftless_core::error::Result;
-use driftless_core::model::{Layout, Slice, is_loopback};
+use driftless_core::model::{Dataset, Layout, Slice, is_loopback};
 use driftless_core::yaml::{Secret, Section};
 use serde_json::Value;
 
@@ -31,7 +31,7 @@ pub(crate) struct KafkaSettings {
     pub(crate) slice: Option<Slice>,
 }
 
-pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
+pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Arc<dyn Settings>> {
     let topic = keys.required("topic", "the name of the topic, such as teleport.backend")?;
     if !is_name(&topic) || topic.len() > MAX_TOPIC || topic.ends_with(".driftless") {
         let what = format!("must have 1 to {MAX_TOPIC} letters, digits, `_`, `-` or `.`, and not end in `.driftless`");
@@ -50,7 +50,7 @@ pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
     let options = Options {
         connection: connection(&keys)?,
         topic,
-        layout: keys.layout()?,
+        layout: dataset.layout(),
         partitions: keys.number("partitions", 1, MAX_PARTITIONS)?.map_or(8, |count| count as u16),
         replication_factor: keys.number("replication_factor", 1, 32)?.map(|count| count as i32),
         format: keys.choice("format", &Format::NAMES)?.unwrap_or_default(),

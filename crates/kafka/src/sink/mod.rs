@@ -42,6 +42,7 @@ pub(crate) struct Catalog {
     /// The backend of the source.
     pub(crate) backend: Backend,
     pub(crate) layout: Layout,
+    pub(crate) heartbeat_prefix: &'static [u8],
     pub(crate) columns: Arc<dyn Columns>,
     /// The source's tables, as passed to `prepare`. The next commit takes them from here, and writes them to the state.
     pub(crate) prepared: Mutex<Option<Vec<Arc<Table>>>>,
@@ -53,7 +54,7 @@ impl Catalog {
     /// Returns the id of `table`.
     pub(crate) fn id(&self, table: &Arc<Table>) -> Result<TableId> {
         match self.layout {
-            Layout::Teleport => Ok(0),
+            Layout::Cluster => Ok(0),
             Layout::Raw => Ok(state::table_id(&table.name, &self.columns.describe(table)?.signature)),
         }
     }

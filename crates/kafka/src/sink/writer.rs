@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use driftless_core::convert::AUTH_SERVERS;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::ledger::CommitState;
 use driftless_core::model::{
@@ -337,7 +336,7 @@ impl Lane {
             return Ok(encoder.clone());
         }
         let (catalog, topic) = (Arc::clone(&self.sink.catalog), Arc::clone(&self.sink.topic));
-        let (id, is_item) = (catalog.id(table)?, catalog.layout == Layout::Teleport);
+        let (id, is_item) = (catalog.id(table)?, catalog.layout == Layout::Cluster);
         if !is_item && self.state.tables.get(&table.name) != Some(&id) {
             self.new_tables.push((id, Arc::clone(table)));
             if self.state.tables.insert(table.name.clone(), id).is_some() {
@@ -367,7 +366,7 @@ impl Lane {
         if row.op == Op::Delete && !is_binary {
             self.send(partition, row, Header { effect: Effect::Tombstone, ..header }, false)?;
         }
-        if table == 0 && row.op == Op::Put && row.key.starts_with(AUTH_SERVERS) {
+        if table == 0 && row.op == Op::Put && row.key.starts_with(self.sink.catalog.heartbeat_prefix) {
             self.note_heartbeat(row);
         }
         Ok(())

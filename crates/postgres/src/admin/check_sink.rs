@@ -90,7 +90,7 @@ pub async fn parameters(client: &Client, facts: &Facts, layout: Layout) -> Resul
     };
     let why = "the server logs the parameters of statements (log_statement, log_min_duration_statement or sampling)";
     let hidden = "select pg_catalog.has_database_privilege(pg_catalog.current_database(), 'temporary')";
-    Ok(if layout == Layout::Teleport && query_bool(client, hidden).await? {
+    Ok(if layout == Layout::Cluster && query_bool(client, hidden).await? {
         Finding::warning(
             format!("{why}: driftless writes items by COPY, which is slower, but keeps the items out of the log"),
             fix,
@@ -195,7 +195,7 @@ pub async fn rights(client: &Client, options: &Options, facts: &Facts) -> Result
     }
     let schema = "select coalesce(pg_catalog.has_schema_privilege(pg_catalog.current_schema(), 'create'), false)";
     let kv = "select pg_catalog.to_regclass('kv') is not null";
-    if options.layout == Layout::Teleport && !query_bool(client, kv).await? && !query_bool(client, schema).await? {
+    if options.layout == Layout::Cluster && !query_bool(client, kv).await? && !query_bool(client, schema).await? {
         findings.push(Finding::error(
             "the role may not create table kv in the first schema of the search path",
             format!("grant create on schema public to {role}"),

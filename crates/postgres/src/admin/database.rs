@@ -18,7 +18,7 @@ const MAINTENANCE_DATABASE: &str = "postgres";
 fn statement(endpoint: &Endpoint, layout: Layout) -> String {
     let name = quoted(&endpoint.info().dbname);
     match layout {
-        Layout::Teleport => {
+        Layout::Cluster => {
             format!("create database {name} template template0 encoding UTF8 lc_collate 'C' lc_ctype 'C'")
         }
         Layout::Raw => format!("create database {name}"),
@@ -75,7 +75,7 @@ pub async fn missing(endpoint: &Endpoint, layout: Layout) -> Result<Option<Findi
     let may = may.map_err(|error| translate(&error, "ask whether the role may create databases"))?;
     let what = format!("the server has no database {:?}", endpoint.info().dbname);
     Ok(Some(match layout {
-        Layout::Teleport if may => Finding::note(format!("{what}; `run` and `clone` create it")),
-        Layout::Teleport | Layout::Raw => Finding::error(what, statement(endpoint, layout)),
+        Layout::Cluster if may => Finding::note(format!("{what}; `run` and `clone` create it")),
+        Layout::Cluster | Layout::Raw => Finding::error(what, statement(endpoint, layout)),
     }))
 }

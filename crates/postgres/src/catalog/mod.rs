@@ -40,7 +40,7 @@ impl Scope {
     /// Config for an invalid pattern.
     pub fn of(options: &Options) -> Result<Self> {
         match options.layout {
-            Layout::Teleport => Ok(Self::Teleport),
+            Layout::Cluster => Ok(Self::Teleport),
             Layout::Raw => options.tables.iter().map(|pattern| pattern.parse()).collect::<Result<_>>().map(Self::Raw),
         }
     }

@@ -33,7 +33,7 @@ use crate::{audit, ddl};
 pub async fn lost(destination: &Destination, tables: &[Arc<Table>]) -> Result<Vec<String>> {
     let mut lost = Vec::new();
     // In the Teleport layout, the claim reports a lost table.
-    if destination.layout == Layout::Teleport || tables.is_empty() {
+    if destination.layout == Layout::Cluster || tables.is_empty() {
         return Ok(lost);
     }
     let session = Session::open(destination).await?;
@@ -52,7 +52,7 @@ pub async fn lost(destination: &Destination, tables: &[Arc<Table>]) -> Result<Ve
 /// Creates the tables that must exist before the first change: see [`driftless_core::sink::Sink::prepare`].
 pub async fn prepare(destination: &Destination, tables: &[Arc<Table>], load: bool) -> Result<()> {
     // In the Teleport layout, the claim has created the tables.
-    if destination.layout == Layout::Teleport {
+    if destination.layout == Layout::Cluster {
         return Ok(());
     }
     let session = Session::open(destination).await?;
@@ -317,7 +317,7 @@ async fn is_settled(session: &Session, shape: &Shape) -> Result<bool> {
 
 /// Builds the keys and indexes that [`prepare`] left for later: see [`driftless_core::sink::Sink::settle`].
 pub async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> Result<()> {
-    if destination.layout == Layout::Teleport {
+    if destination.layout == Layout::Cluster {
         return Ok(());
     }
     let session = Session::open(destination).await?;

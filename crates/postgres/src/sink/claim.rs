@@ -65,7 +65,7 @@ fn warn_about_settings(session: &Session, layout: Layout) {
              that fails"
         );
     }
-    if session.logs_parameters && !(layout == Layout::Teleport && session.temporaries) {
+    if session.logs_parameters && !(layout == Layout::Cluster && session.temporaries) {
         tracing::error!(
             "the destination's server logs each row that is written, with all its values; `driftless check` prints how \
              to stop the logging"
@@ -89,7 +89,7 @@ async fn create_tables(session: &Session, layout: Layout) -> Result<()> {
         client.batch_execute(ledger::CREATE).await.map_err(broken)?;
         client.batch_execute("commit").await.map_err(broken)?;
     }
-    if layout == Layout::Teleport {
+    if layout == Layout::Cluster {
         super::teleport::create_tables(session).await?;
     }
     Ok(())

@@ -137,7 +137,7 @@ impl PostgresSource {
         // `admit` has reported the tables that cannot be followed. The stream follows the others.
         let tables = match self.options.layout {
             Layout::Raw => found.tables,
-            Layout::Teleport => found.all().map_err(Error::blame_server)?,
+            Layout::Cluster => found.all().map_err(Error::blame_server)?,
         };
         let identity = self.identify(&mut conn).await?;
         let ancestors = head::ancestors(&mut conn, identity.timeline).await?;

@@ -50,7 +50,7 @@ impl Bindings {
         }
         let shape = self.shape(session, layout, table)?;
         let (schema, name) = match layout {
-            Layout::Teleport => (session.schema.as_str(), "kv"),
+            Layout::Cluster => (session.schema.as_str(), "kv"),
             Layout::Raw => (shape.schema.as_str(), shape.name.as_str()),
         };
         let mut target = self.target(session, schema, name).await?;
@@ -68,7 +68,7 @@ impl Bindings {
             accept(to, &target, &shape)?;
         }
         let latest = to.fitted(&target.name);
-        let binding = Arc::new(Binding::new(table, shape, target, layout == Layout::Teleport, latest.as_deref())?);
+        let binding = Arc::new(Binding::new(table, shape, target, layout == Layout::Cluster, latest.as_deref())?);
         if self.bound.len() == Self::KEPT {
             self.bound.clear();
         }
@@ -84,7 +84,7 @@ impl Bindings {
         }
         match (layout, Shape::of(table)) {
             // A body from another backend is a row of `kv` as Teleport writes it.
-            (Layout::Teleport, Err(_)) => Ok(Arc::new(kvrow::shape(&session.schema))),
+            (Layout::Cluster, Err(_)) => Ok(Arc::new(kvrow::shape(&session.schema))),
             (_, shape) => shape,
         }
     }

@@ -166,7 +166,7 @@ async fn a_server_log_that_would_show_rows_is_found() {
     let options = raw(&database, &role, "planted-check");
     let findings = check::destination(&options).await;
     assert!(has(&findings, Level::Error, "the server's log will contain all replicated rows"), "{findings:?}");
-    let teleport = Options { layout: Layout::Teleport, tables: Vec::new(), ..options.clone() };
+    let teleport = Options { layout: Layout::Cluster, tables: Vec::new(), ..options.clone() };
     assert!(has(&check::destination(&teleport).await, Level::Warning, "driftless writes items by COPY"));
     let found = findings.iter().find(|finding| finding.what.contains("all replicated rows")).unwrap();
     server.psql(&database, &found.advice);

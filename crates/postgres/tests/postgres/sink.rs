@@ -1140,7 +1140,7 @@ async fn a_new_teleport_destination_has_teleports_own_schema() {
          CREATE INDEX kv_expires_idx ON kv (expires) WHERE expires IS NOT NULL; \
          ALTER TABLE kv REPLICA IDENTITY FULL",
     );
-    let sink = PgSink::new(&options(server, &ours, Layout::Teleport)).unwrap();
+    let sink = PgSink::new(&options(server, &ours, Layout::Cluster)).unwrap();
     let (_, mut writer) = claimed(&sink, None).await;
     let dump = |database: &str| {
         let output = Command::new(server.bin.join("pg_dump"))
@@ -1190,7 +1190,7 @@ async fn items_stay_out_of_a_server_log_that_shows_parameters() {
              grant create on database {database} to {role}; grant create on schema public to {role}"
         ),
     );
-    let mut weak = options(server, &database, Layout::Teleport);
+    let mut weak = options(server, &database, Layout::Cluster);
     weak.conn_string =
         weak.conn_string.replace(&format!("postgres:{}@", pg::PASSWORD), &format!("{role}:planted-role@"));
     let sink = PgSink::new(&weak).unwrap();

@@ -377,7 +377,7 @@ async fn teleport_rows_have_flat_keys_and_an_unnamed_table() {
     let schema = "create table kv (key bytea not null primary key, value bytea not null, expires timestamptz, \
                   revision uuid not null); create table other (id int primary key)";
     let mut stream = Stream::closed(pg::primary(), "teleport", schema);
-    stream.options.layout = Layout::Teleport;
+    stream.options.layout = Layout::Cluster;
     stream.options.tables.clear();
     stream.source = PostgresSource::new(&stream.options).unwrap();
     stream.pinned = stream.source.pin().await.unwrap();

@@ -323,7 +323,7 @@ const KV: &str =
 #[ignore = "make test-long"]
 async fn a_table_dropped_from_the_publication_is_a_gap() {
     let site = Watched::new("made_again").with(|options| {
-        options.layout = Layout::Teleport;
+        options.layout = Layout::Cluster;
         options.tables.clear();
     });
     site.sql(KV);

@@ -5,12 +5,13 @@
 //! event is skipped, the destination's key is empty, and the body is one byte that gives the reason. Pairs exist only
 //! in memory: the journal stores the source's own rows.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::convert::{Converter, Events, LeftOut, Verdict};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Draft, Edit, Micros, Op, Row};
+use driftless_core::model::{Batch, Changes, Draft, Edit, Micros, Op, Row, Table};
 
 /// The reasons to skip an event. The converted row of a skipped event has one of these bytes as its body.
 const EXPIRED: u8 = b'x';
@@ -83,6 +84,30 @@ impl Converter for Conversion {
             (None, Some(_)) => Verdict::Delete,
             (None, None) => Verdict::AsIs,
         })
+    }
+
+    /// `tables` is empty while the source does not answer.
+    fn sink_tables<'a>(&'a self, tables: &'a [Arc<Table>]) -> &'a [Arc<Table>] {
+        if tables.is_empty() { tables } else { std::slice::from_ref(self.sink.table()) }
+    }
+
+    /// Keeps only the puts.
+    fn rekey(&self, changes: &Changes) -> Option<Changes> {
+        let (mut batch, mut seen) = (Batch::unpooled(), HashSet::new());
+        let table = batch.table(self.sink.table());
+        for row in changes.iter().filter(|row| row.op == Op::Put) {
+            // A sink takes each key once. Two rows of the source share a key only if they are copies of one event.
+            let key = split(row.key).0;
+            if seen.insert(key) {
+                batch.push(Op::Put, row.fresh, table, key, row.body, row.at);
+            }
+        }
+        let (batch, mut puts) = (Arc::new(batch), Changes::default());
+        let held = puts.hold(&batch);
+        for change in (0..).take(batch.len()) {
+            puts.pick(held, change);
+        }
+        Some(puts)
     }
 
     fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {

@@ -50,7 +50,7 @@ async fn claim(topic: &str, format: &str) -> Box<dyn Writer> {
     let capture = configured(UNUSED, &kafka::shared().yaml(topic, &format!(", format: {format}")));
     let (pipeline, owner) = (&capture.pipelines[0], Owner("rates".into()));
     let (sink, stream) = (capture.open_sink(pipeline).unwrap().sink, PipelineId::new(pipeline.name.as_str()));
-    let scope = Scope { layout: "teleport sqlite kafka".into(), extent: String::new(), lanes: 1, history: None };
+    let scope = Scope { layout: "cluster sqlite kafka".into(), extent: String::new(), lanes: 1, history: None };
     let claim = Claim { stream, lane: 0, owner, scope, seen_epoch: None, seen_commit: None, foreign: false };
     let (_, mut writer) = sink.claim(&claim).await.unwrap();
     let upto = [(CheckpointEntry::Settled(1).id(), Position::End)].into_iter().collect();

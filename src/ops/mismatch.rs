@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::Finding;
+use driftless_core::endpoint::Facts;
+use driftless_core::model::Finding;
 
 /// LIMIT: seconds by which a server's clock may differ from this machine's without a warning. Clocks that NTP sets
 /// differ by less than one second, and Teleport's shortest leases last for half a minute.
-pub const MAX_CLOCK_SKEW: i64 = 10;
+const MAX_CLOCK_SKEW: i64 = 10;
 
 /// How many objects of one type a warning names.
 const MAX_NAMED: usize = 3;
@@ -14,21 +15,6 @@ const MAX_NAMED: usize = 3;
 /// What to do if the destination lacks database objects, such as views, which driftless does not copy.
 const LOAD_SCHEMA: &str = "driftless does not copy these; to have them, load the schema before the initial snapshot: \
                            `pg_dump --schema-only --no-owner SOURCE | psql DESTINATION`";
-
-/// Facts about one side of a copy.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Facts {
-    /// Seconds by which the server's clock is ahead of this machine's; `None` if there is no server whose clock could
-    /// be read.
-    pub clock_ahead: Option<i64>,
-    /// The store's text encoding; `None` if it does not matter.
-    pub encoding: Option<String>,
-    /// The database objects that belong to the tables, such as views. Each has a type (`view`) and a name.
-    pub objects: Vec<(String, String)>,
-    /// The attribute that holds the time at which an item expires. `Some(None)`: the store's items never expire.
-    /// `None`: the store has no such setting, or does not exist yet.
-    pub expiry: Option<Option<String>>,
-}
 
 /// Returns the warnings for a copy from `source` to `sink`. Each comes with the side that it is about: `src` or `dst`.
 pub fn warnings(source: &Facts, sink: &Facts) -> Vec<(&'static str, Finding)> {

@@ -1,0 +1,138 @@
+//! Sends logs to stderr, and records metrics for `/metrics`. Libraries log only warnings and errors, even with `-v`,
+//! because we do not control what else they log.
+
+use driftless_core::error::{Error, Result};
+use driftless_core::telemetry::names;
+use metrics::{Unit, describe_counter, describe_gauge, gauge};
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use parking_lot::Mutex;
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::MakeWriter;
+
+/// Format of the log lines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    /// Text for people.
+    Text,
+    /// One JSON object per line.
+    Json,
+}
+
+/// Sends log lines to `writer`. With `verbose` 0 they contain what an operator needs, with 1 also details, with 2
+/// everything.
+pub fn start_logs<W>(verbose: u8, format: Format, colours: bool, writer: W)
+where
+    W: for<'w> MakeWriter<'w> + Send + Sync + 'static,
+{
+    // Hide most logs of the AWS client. It warns about each place without credentials, even if another place has them.
+    // Its details contain whole responses.
+    let (level, aws) = match verbose {
+        0 => ("info", "error"),
+        1 => ("debug", "warn"),
+        _ => ("trace", "warn"),
+    };
+    let filter = EnvFilter::new(format!("warn,aws_config={aws},driftless={level}"));
+    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).with_ansi(colours);
+    // If logging is already set up in this process (tests), the first setup stays.
+    match format {
+        Format::Text => drop(builder.with_target(false).try_init()),
+        Format::Json => {
+            drop(builder.json().flatten_event(true).with_current_span(false).with_span_list(false).try_init())
+        }
+    }
+}
+
+/// Starts to record metrics, and returns the handle that reads them. Counters and gauges that were created before this
+/// call record nothing.
+pub fn start_metrics() -> Result<PrometheusHandle> {
+    static HANDLE: Mutex<Option<PrometheusHandle>> = Mutex::new(None);
+    // Keep the lock during the installation. Otherwise two callers at once would each install a recorder, and the
+    // second one fails.
+    let mut started = HANDLE.lock();
+    if let Some(handle) = &*started {
+        return Ok(handle.clone());
+    }
+    let handle = PrometheusBuilder::new()
+        .install_recorder()
+        .map_err(|error| Error::bug("cannot start metrics: another recorder is installed").because(error))?;
+    describe();
+    Ok(started.insert(handle).clone())
+}
+
+/// All values of the label `state` of `driftless_state`.
+const STATES: [&str; 9] = [
+    "starting",
+    "source_silent",
+    "destination_stalled",
+    "standby",
+    "snapshot",
+    "catching_up",
+    "following",
+    "gap",
+    "stopped",
+];
+
+/// Updates the metrics about the state of a pipeline. Called when `/metrics` is read.
+pub fn pipeline(stream: &str, state: &str, lag_changes: Option<u64>, ready: bool) {
+    let one = |yes: bool| if yes { 1.0 } else { 0.0 };
+    for word in STATES {
+        gauge!(names::STATE, "pipeline" => stream.to_owned(), "state" => word).set(one(word == state));
+    }
+    let unknown = f64::NAN;
+    gauge!(names::LAG_CHANGES, "pipeline" => stream.to_owned()).set(lag_changes.map_or(unknown, |n| n as f64));
+    gauge!(names::READY, "pipeline" => stream.to_owned()).set(one(ready));
+}
+
+/// Runs the recorder's periodic cleanup, which bounds its memory even if no program reads `/metrics`. Never returns.
+pub async fn upkeep(handle: PrometheusHandle) {
+    loop {
+        tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+        handle.run_upkeep();
+    }
+}
+
+fn describe() {
+    describe_counter!(names::CHANGES, Unit::Count, "Changes written to the destination");
+    describe_counter!(names::COMMITS, Unit::Count, "Commits to the destination");
+    describe_counter!(names::BYTES, Unit::Bytes, "Bytes of changes written to the destination");
+    describe_counter!(names::RETRIES, Unit::Count, "Commits that driftless sent again");
+    describe_counter!(names::SPLIT, Unit::Count, "Source transactions too large for one commit, written in parts");
+    describe_counter!(names::GAPS, Unit::Count, "Gaps: the replica needed changes that the source no longer sends");
+    describe_gauge!(names::CONSISTENT, "1 if the replica equals a state that the source had, with nothing missing");
+    describe_gauge!(
+        names::LAG_SECONDS,
+        Unit::Seconds,
+        "Age of the oldest change that the replica lacks, or the source's silence if longer; NaN if unknown"
+    );
+    describe_gauge!(names::LAG_CHANGES, Unit::Count, "Changes received and not yet written; NaN if unknown");
+    describe_gauge!(names::STATE, "1 for the state that the pipeline is in, 0 for the others");
+    describe_gauge!(names::EPOCH, "Epoch of the claim; rises with each claim of the pipeline");
+    describe_gauge!(names::WALK_ROWS, Unit::Count, "Rows read by the current or latest copy or resync");
+    describe_counter!(names::REPAIRED, Unit::Count, "Rows that a resync or a repair corrected");
+    describe_gauge!(names::RETAINED, Unit::Bytes, "WAL that the PostgreSQL server keeps for the slot");
+    describe_gauge!(
+        names::RETAINED_SAFE,
+        Unit::Bytes,
+        "WAL that can be written before the slot is lost; NaN without a limit"
+    );
+    describe_gauge!(names::WAL_STATUS, "1 for the wal_status of the slot, 0 for the others");
+    describe_gauge!(names::JOURNAL_BYTES, Unit::Bytes, "Size of journals on disk");
+    describe_gauge!(
+        names::JOURNAL_SNAPSHOT,
+        Unit::Seconds,
+        "Unix time at which the newest complete snapshot in a journal ended; NaN without one"
+    );
+    describe_gauge!(
+        names::UNREPLICATED,
+        Unit::Count,
+        "Tables of the source that `tables` includes but that are not replicated"
+    );
+    describe_counter!(names::LEFT_OUT, Unit::Count, "Changes and rows left out of the replica");
+    describe_counter!(names::WATCHES_LOST, Unit::Count, "Watches of an etcd source that were lost and renewed");
+    describe_gauge!(names::LEASES_OVERDUE, Unit::Count, "Leases of an etcd source that were not read again in time");
+    describe_gauge!(names::SHARDS_READ, Unit::Count, "Shards of a DynamoDB source that driftless reads");
+    describe_counter!(names::STREAM_REFUSED, Unit::Count, "Requests to a DynamoDB stream that were throttled");
+    describe_counter!(names::LISTINGS, Unit::Count, "Successful full listings of objects");
+    describe_gauge!(names::REWRITTEN, Unit::Count, "Objects overwritten at the source, possibly by a forgery");
+    describe_gauge!(names::READY, "1 if /readyz answers 200 for the pipeline");
+}
