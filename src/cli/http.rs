@@ -17,6 +17,7 @@ use axum::response::{Html, Response};
 use axum::routing::get;
 use axum::{Json, Router, middleware};
 use driftless_core::error::{Error, Fault, Result};
+use driftless_core::timing::wall_clock;
 use driftless_engine::status::Shared;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::{Mutex, MutexGuard};
@@ -28,7 +29,6 @@ use crate::cli::history::History;
 use crate::cli::page::{PipelineInfo, page};
 use crate::ops::serve::serve;
 use crate::ops::view::{State, View, Views, unready};
-use crate::ops::wall_clock;
 
 /// How often the server records each pipeline's status in its history.
 const HISTORY_INTERVAL: Duration = Duration::from_secs(1);

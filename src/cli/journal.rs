@@ -5,8 +5,9 @@ use std::borrow::Cow;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use driftless_core::error::Result;
-use driftless_core::model::{Checkpoint, Micros, Op, shown};
+use driftless_core::model::{Checkpoint, Micros, Op, commit_time, shown};
 use driftless_journal::{Cursor, SegmentInfo, Snapshot};
+use jiff::Timestamp;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
@@ -14,7 +15,7 @@ use crate::cli::args::{Journal, Show, Target};
 use crate::cli::exit::Exit;
 use crate::cli::load;
 use crate::cli::print::{Printer, columns, number, size, write};
-use crate::ops::journal::{self, Change, Checked, Entry, Listing, Range, time};
+use crate::ops::journal::{self, Change, Checked, Entry, Listing, Range};
 use crate::ops::shared::Log;
 
 /// LIMIT: bytes of output that are buffered before a write.
@@ -95,7 +96,7 @@ enum What<'a> {
     Change {
         partition: &'a str,
         position: Option<String>,
-        time: Option<String>,
+        time: Option<Timestamp>,
         op: &'a str,
         table: &'a str,
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -105,7 +106,7 @@ enum What<'a> {
     },
     Note {
         note: &'a str,
-        time: Option<String>,
+        time: Option<Timestamp>,
         #[serde(skip_serializing_if = "Option::is_none")]
         snapshot: Option<u64>,
         #[serde(skip_serializing_if = "str::is_empty")]
@@ -123,7 +124,7 @@ fn entry_line(journal: &str, entry: &Entry<'_>, values: bool) -> String {
         Entry::Change(change) => What::Change {
             partition: change.partition.as_str(),
             position: change.position.as_ref().map(ToString::to_string),
-            time: time(change.at),
+            time: commit_time(change.at),
             op: op(change.op),
             table: change.table,
             snapshot: change.snapshot,
@@ -131,7 +132,7 @@ fn entry_line(journal: &str, entry: &Entry<'_>, values: bool) -> String {
         },
         Entry::Note(note) => {
             let (note, at, snapshot, why, places) = journal::note_parts(note);
-            What::Note { note, time: time(at), snapshot, why, places: places_value(places) }
+            What::Note { note, time: commit_time(at), snapshot, why, places: places_value(places) }
         }
     };
     serde_json::to_string(&Line { journal, what }).expect("a line of output can always be written as JSON")
@@ -170,15 +171,15 @@ fn op(op: Op) -> &'static str {
 }
 
 /// Returns the totals of all segments: frames, bytes, unpacked bytes, earliest time and latest time.
-fn totals(listing: &Listing) -> (u64, u64, u64, Micros, Micros) {
+fn totals(listing: &Listing) -> (u64, u64, u64, Option<Timestamp>, Option<Timestamp>) {
     let all = &listing.segments;
-    let earliest = all.iter().map(|s| s.earliest).filter(|at| *at != 0).min().unwrap_or(0);
+    let earliest = all.iter().filter_map(|s| s.earliest).min();
     (
         all.iter().map(|s| s.last + 1 - s.first).sum(),
         all.iter().map(|s| s.bytes).sum(),
         all.iter().map(|s| s.unpacked).sum(),
         earliest,
-        all.iter().map(|s| s.latest).max().unwrap_or(0),
+        all.iter().filter_map(|s| s.latest).max(),
     )
 }
 
@@ -187,19 +188,19 @@ fn listing_value(listing: &Listing) -> Value {
     let segment = |s: &SegmentInfo| {
         json!({
             "file": s.name, "first": s.first, "frames": s.last + 1 - s.first, "bytes": s.bytes, "unpacked": s.unpacked,
-            "begun": time(s.made), "earliest": time(s.earliest), "latest": time(s.latest),
+            "begun": s.made, "earliest": s.earliest, "latest": s.latest,
             "encrypted": s.key.is_some(), "damage": s.damage,
         })
     };
     let reader = |(reader, bytes): &(Cursor, u64)| {
         json!({
-            "name": reader.name, "needs": reader.sequence, "bytes": bytes, "moved": time(reader.moved),
+            "name": reader.name, "needs": reader.sequence, "bytes": bytes, "moved": commit_time(reader.moved),
             "outrun": reader.outrun,
         })
     };
     let snapshot = |s: &Snapshot| {
         json!({
-            "number": s.id, "first": s.began, "last": s.ended, "begun": time(s.began_at), "ended": time(s.ended_at),
+            "number": s.id, "first": s.began, "last": s.ended, "begun": commit_time(s.began_at), "ended": commit_time(s.ended_at),
         })
     };
     let snapshots = listing.snapshots.as_ref().map(|all| all.iter().map(snapshot).collect::<Vec<_>>());
@@ -209,12 +210,12 @@ fn listing_value(listing: &Listing) -> Value {
         "segments": listing.segments.iter().map(segment).collect::<Vec<_>>(),
         "readers": listing.readers.iter().map(reader).collect::<Vec<_>>(),
         "snapshots": snapshots.as_ref().ok(), "snapshots_unknown": snapshots.err().map(ToString::to_string),
-        "frames": frames, "bytes": bytes, "unpacked": unpacked, "earliest": time(earliest), "latest": time(latest),
+        "frames": frames, "bytes": bytes, "unpacked": unpacked, "earliest": earliest, "latest": latest,
     })
 }
 
 fn listing_text(listing: &Listing) -> String {
-    let shown = |at: Micros| time(at).unwrap_or_else(|| "unknown".into());
+    let shown = |at: Option<Timestamp>| at.map_or_else(|| "unknown".into(), |at| at.to_string());
     let (frames, bytes, unpacked, earliest, latest) = totals(listing);
     let Listing { name, folder, pipelines, .. } = listing;
     let mut out = match pipelines.is_empty() {
@@ -233,7 +234,7 @@ fn listing_text(listing: &Listing) -> String {
     }
     let rows = listing.readers.iter().map(|(reader, bytes)| {
         let name = if reader.outrun { format!("{} (outrun)", reader.name) } else { reader.name.clone() };
-        [name, reader.sequence.to_string(), size(*bytes), shown(reader.moved)]
+        [name, reader.sequence.to_string(), size(*bytes), shown(commit_time(reader.moved))]
     });
     out.push_str(&match listing.readers.is_empty() {
         true => "no reader is registered\n".to_owned(),
@@ -250,7 +251,7 @@ fn listing_text(listing: &Listing) -> String {
         Ok(all) => {
             let rows = all.iter().map(|s| {
                 let (first, last) = (s.began.to_string(), s.ended.to_string());
-                [s.id.to_string(), first, last, shown(s.began_at), shown(s.ended_at)]
+                [s.id.to_string(), first, last, shown(commit_time(s.began_at)), shown(commit_time(s.ended_at))]
             });
             out.push_str(&columns(["SNAPSHOT", "FIRST FRAME", "LAST FRAME", "BEGUN", "ENDED"], rows));
         }

@@ -8,13 +8,13 @@ use std::time::Instant;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Level, time};
+use driftless_core::timing::wall_clock;
 use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::watch::Screen;
 use crate::ops::outcome::{CheckResult, Copied, Dropped, Policy, Verified};
 use crate::ops::view::{State, View, Views};
-use crate::ops::wall_clock;
 
 /// Prints results as text or as JSON.
 #[derive(Clone, Copy, Debug)]

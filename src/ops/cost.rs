@@ -9,8 +9,7 @@ use driftless_core::error::Result;
 use driftless_core::model::{Row, shown};
 use driftless_core::pages;
 use driftless_core::store::Store;
-
-use crate::ops::wall_clock;
+use driftless_core::timing::wall_clock;
 
 /// LIMIT: how many keys of oversized items `check` lists.
 const NAMED: usize = 10;

@@ -223,11 +223,6 @@ pub fn advice(folder: &str) -> String {
     )
 }
 
-/// Returns a time as text, or `None` if the time is unknown.
-pub fn time(at: Micros) -> Option<String> {
-    jiff::Timestamp::from_microsecond(at).ok().filter(|_| at != 0).map(|at| at.to_string())
-}
-
 /// Lists the segments, readers and snapshots of a journal. To describe a segment, reads only its header and the headers
 /// of its frames. To find the snapshots, also reads the newest segment to its end.
 ///

@@ -46,11 +46,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline};
 
-/// Returns the current time, by the clock of this machine.
-pub fn wall_clock() -> Micros {
-    RealClock::default().wall()
-}
-
 /// Returns the pipelines that read the same journal as `pipeline`, but that the user has not chosen with `-p`.
 fn unchosen_readers<'p>(config: &Config, pipeline: &'p Pipeline) -> Vec<&'p str> {
     let is_unchosen = |name: &&str| !config.pipelines.iter().any(|one| one.name == **name);

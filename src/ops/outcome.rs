@@ -2,6 +2,7 @@
 //! them.
 
 use driftless_core::model::Level;
+use jiff::Timestamp;
 use serde::Serialize;
 
 /// The last line of `clone --json`.
@@ -116,9 +117,9 @@ pub struct Replayed {
     /// Number of changes of the source between the two positions.
     pub changes: u64,
     /// Commit time of the first change; null if unknown.
-    pub first: Option<String>,
+    pub first: Option<Timestamp>,
     /// Commit time of the last change; null if unknown.
-    pub last: Option<String>,
+    pub last: Option<Timestamp>,
 }
 
 /// The changes that a replay would write to one table or class of items.
@@ -146,13 +147,13 @@ pub struct Restored {
     /// Number of the snapshot that the restore began with.
     pub snapshot: u64,
     /// When the journal completed that snapshot; null if unknown.
-    pub snapshot_ended: Option<String>,
+    pub snapshot_ended: Option<Timestamp>,
     /// Number of items in the snapshot.
     pub items: u64,
     /// Number of changes of the source after the snapshot.
     pub changes: u64,
     /// Commit time of the last change; null if unknown, or if there was none.
-    pub last: Option<String>,
+    pub last: Option<Timestamp>,
     /// For each partition of the source, the position up to which changes were restored.
     pub place: String,
     /// Whether the journal has changes after `at`. If false, the journal may have stopped recording before `at`. The

@@ -15,7 +15,7 @@ use driftless_teleport::filter::classes;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline};
-use crate::ops::journal::{Bound, time};
+use crate::ops::journal::Bound;
 use crate::ops::outcome::{PlannedChanges, Replayed};
 use crate::ops::past::{PastRun, seek, speed, time_range};
 use crate::ops::route::Route;
@@ -129,8 +129,8 @@ fn replayed(pipeline: &Pipeline, covers: &HistoryRange, found: &Survey) -> Repla
         from: positions(&covers.begin),
         until: positions(&covers.end),
         changes: found.changes,
-        first: time(found.first),
-        last: time(found.last),
+        first: found.first,
+        last: found.last,
     }
 }
 
@@ -168,9 +168,8 @@ fn locate(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64) -> Res
     if let Some(found) = seek(bound, disk, keys, through)? {
         return Ok(found);
     }
-    let (earliest, latest) = time_range(disk)?;
-    let (earliest, latest) = (time(earliest).unwrap_or_default(), time(latest).unwrap_or_default());
-    Err(Error::config(format!("cannot find {bound}: the journal holds only changes from {earliest} to {latest}")))
+    let holds = time_range(disk)?.map_or("nothing".into(), |(from, to)| format!("only changes from {from} to {to}"));
+    Err(Error::config(format!("cannot find {bound}: the journal holds {holds}")))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::HistoryRange;
+use driftless_core::model::{HistoryRange, commit_time};
 use driftless_core::store::Store as _;
 use driftless_engine::status::Shared;
 use driftless_journal::past::{Pages, Past, RecoveryPoint, Speed, base, survey};
@@ -14,7 +14,7 @@ use driftless_journal::{Disk, Keys, Reader, Snapshot, snapshots};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline};
-use crate::ops::journal::{Bound, time};
+use crate::ops::journal::Bound;
 use crate::ops::outcome::Restored;
 use crate::ops::past::{PastRun, seek};
 use crate::ops::view::positions;
@@ -70,10 +70,10 @@ pub async fn restore(
         name: pipeline.name.clone(),
         at: at.to_string(),
         snapshot: snapshot.id,
-        snapshot_ended: time(snapshot.ended_at),
+        snapshot_ended: commit_time(snapshot.ended_at),
         items,
         changes: found.changes,
-        last: time(found.last),
+        last: found.last,
         place: positions(&covers.end),
         later: covers.later,
     }))
@@ -99,7 +99,7 @@ async fn find(work: &PastRun<'_>, at: &Bound, request: String) -> Result<History
 /// Returns the error for a moment that the journal cannot restore. The error names the earliest possible moment.
 fn unrestorable(disk: &Arc<dyn Disk>, keys: &Keys, at: &Bound) -> Result<Error> {
     let oldest: Option<Snapshot> = snapshots(disk, keys)?.into_iter().next();
-    let Some(from) = oldest.and_then(|snapshot| time(snapshot.ended_at)) else {
+    let Some(from) = oldest.and_then(|snapshot| commit_time(snapshot.ended_at)) else {
         return Ok(Error::config(
             "the journal holds no complete snapshot, so nothing can be restored; `journal.snapshot_every` sets whether \
              `run` takes snapshots, and how often",

@@ -9,6 +9,7 @@ use std::time::Duration;
 use axum::routing::{get, post};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::telemetry::waits::{of_pipeline, waiting};
+use driftless_core::timing::wall_clock;
 use driftless_engine::diff::tally::Tally;
 use driftless_engine::pipeline::{Pipeline, RepairRequest};
 use driftless_engine::reason::Reason;
@@ -31,7 +32,7 @@ use crate::ops::promote::mark;
 use crate::ops::route::Route;
 use crate::ops::shared::reader;
 use crate::ops::status::inspect;
-use crate::ops::{control, halt_on, opposite, owner, pair, remote_head, wall_clock, work};
+use crate::ops::{control, halt_on, opposite, owner, pair, remote_head, work};
 
 /// LIMIT: while a side is unreachable, driftless logs only one failed attempt out of this many, about one a minute. An
 /// outage of a day must not fill the log.

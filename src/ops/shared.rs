@@ -11,13 +11,13 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, Finding, Level, Micros};
+use driftless_core::timing::wall_clock;
 use driftless_journal::relay::{Ack, Relay, RelaySettings, Snapshots};
 use driftless_journal::{Disk, Eviction, Folder, Key, Keys, OnDamage, Options, Retention, check, past};
 
 use crate::config::{Config, Pipeline};
 use crate::ops::local::Local;
 use crate::ops::route::Followed;
-use crate::ops::wall_clock;
 
 /// The name of the journal's folder, within the local state of a pipeline.
 pub const FOLDER: &str = "journal";

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, PipelineRecord, Position, WalkId};
+use driftless_core::timing::wall_clock;
 use driftless_engine::plan::{self, Plan};
 use driftless_engine::reason::Reason;
 use driftless_engine::status::Phase;
@@ -18,7 +19,7 @@ use crate::ops::control::{self, Process};
 use crate::ops::reasons::Reasons;
 use crate::ops::route::Route;
 use crate::ops::view::{State, View, positions, was_consistent};
-use crate::ops::{owner, promote, wall_clock};
+use crate::ops::{owner, promote};
 
 /// How often to poll the stream's record.
 const POLL: Duration = Duration::from_millis(250);

@@ -240,6 +240,11 @@ impl Timing {
     }
 }
 
+/// Returns the current time by the clock of this machine.
+pub fn wall_clock() -> crate::model::Micros {
+    jiff::Timestamp::now().as_microsecond()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

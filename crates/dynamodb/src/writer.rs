@@ -20,6 +20,7 @@ use driftless_core::backoff::Backoff;
 use driftless_core::conditional::{Answer, Lane};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, Claim, Commit, LaneRecord, Micros, PartitionId};
+use driftless_core::timing::wall_clock;
 
 use crate::body::Attributes;
 use crate::change::Change;
@@ -91,7 +92,7 @@ impl Lane for DynamoLane {
 
     async fn send(&self, commit: &Commit, Positions { writes, .. }: &Positions) -> Result<Answer> {
         let layout = self.access.options().layout;
-        let coalesced = Coalesced::of(&commit.changes, layout, wall_clock()?)?;
+        let coalesced = Coalesced::of(&commit.changes, layout, wall_clock())?;
         let before = commit.number.checked_sub(1).ok_or_else(|| Error::bug("commit numbers must start at 1"))?;
         if let Some(keys) = &coalesced.clears {
             let answer = self.clear(keys, before).await?;
@@ -276,10 +277,4 @@ impl DynamoLane {
 enum Verdict {
     Refused(Answer),
     Retry(Cause),
-}
-
-fn wall_clock() -> Result<Micros> {
-    let since = std::time::SystemTime::UNIX_EPOCH.elapsed();
-    let micros = since.ok().and_then(|since| Micros::try_from(since.as_micros()).ok());
-    micros.ok_or_else(|| Error::config("cannot read this machine's clock: it shows a time before 1970; correct it"))
 }

@@ -34,8 +34,7 @@ impl Clock for RealClock {
     }
 
     fn wall(&self) -> Micros {
-        let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-        Micros::try_from(since.as_micros()).unwrap_or(Micros::MAX)
+        driftless_core::timing::wall_clock()
     }
 
     fn sleep(&self, pause: Duration) -> BoxFuture<'static, ()> {

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use driftless_core::error::Result;
 use driftless_core::model::Micros;
+use driftless_core::timing::wall_clock;
 use futures_util::stream::{
     StreamExt as _, TryStreamExt as _, {self},
 };
@@ -22,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::connect::Cluster;
-use crate::connect::lease::{SECOND, wall};
+use crate::connect::lease::SECOND;
 
 /// LIMIT: the length of a bucket in seconds. A longer bucket needs fewer leases, but makes its keys expire later. With
 /// five seconds, a dozen leases cover all heartbeats that Teleport writes in a minute.
@@ -143,7 +144,7 @@ impl Grants {
     /// Grants a lease for a bucket. If the response is lost, the retry grants a second lease, and the first expires
     /// unused.
     async fn grant(&self, bucket: Bucket) -> Result<(Bucket, i64)> {
-        let (at, now) = (Instant::now(), wall()?);
+        let (at, now) = (Instant::now(), wall_clock());
         let seconds = seconds(bucket, now);
         let answer = self
             .cluster

@@ -9,13 +9,14 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use driftless_core::error::Result;
+use driftless_core::timing::wall_clock;
 use etcd_client::{Compare, CompareOp, LeaseTimeToLiveOptions, PutOptions, Txn, TxnOp};
 use futures_util::stream::{
     StreamExt as _, TryStreamExt as _, {self},
 };
 
 use crate::connect::Cluster;
-use crate::connect::lease::{left, wall};
+use crate::connect::lease::left;
 use crate::grant::{Bucket, Grants};
 
 /// LIMIT: concurrent lease checks. Kept low, so that the repair does not slow the cluster down.
@@ -88,7 +89,7 @@ async fn repair_lease(
         grants.untrack(lease);
         return Ok(0);
     }
-    if wall()? / 1_000_000 + left <= bucket + LATE {
+    if wall_clock() / 1_000_000 + left <= bucket + LATE {
         grants.confirm(lease, term);
         return Ok(0);
     }

@@ -200,7 +200,7 @@ impl Reader {
         let (expires, granted) = match ends.get(&row.lease) {
             _ if row.lease == 0 => (None, 0),
             Some(LeaseEnd::At(at, granted)) => (Some(*at), *granted),
-            Some(LeaseEnd::Gone) | None => (Some(lease::imminent_end()?), 0),
+            Some(LeaseEnd::Gone) | None => (Some(lease::imminent_end()), 0),
         };
         body::begin(expires, row.mod_revision, granted, out);
         Ok(self.keys.value(&row.value, out))

@@ -5,7 +5,8 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, Micros};
+use driftless_core::model::{Batch, Micros, commit_time};
+use jiff::Timestamp;
 
 use crate::crypt::Keys;
 use crate::files::Disk;
@@ -32,11 +33,11 @@ pub struct SegmentInfo {
     /// Size of the segment's records after decryption and unpacking, in bytes.
     pub unpacked: u64,
     /// When the segment was begun, by the writer's clock.
-    pub made: Micros,
-    /// The earliest known commit time in the segment; 0 if none is known.
-    pub earliest: Micros,
-    /// The latest known commit time in the segment; 0 if none is known.
-    pub latest: Micros,
+    pub made: Option<Timestamp>,
+    /// The earliest known commit time in the segment.
+    pub earliest: Option<Timestamp>,
+    /// The latest known commit time in the segment.
+    pub latest: Option<Timestamp>,
     /// The id of the key that encrypts the segment, if any.
     pub key: Option<u64>,
     /// What is wrong with the segment, in one sentence.
@@ -79,15 +80,13 @@ fn skim(disk: &dyn Disk, info: &mut SegmentInfo) -> Result<()> {
     let Some(head) = head_of(disk, info.first)? else {
         return Err(Error::corrupt("the segment's header is incomplete"));
     };
-    (info.lineage, info.made, info.key) = (head.lineage, head.made, head.key);
+    (info.lineage, info.made, info.key) = (head.lineage, commit_time(head.made), head.key);
     let Some(mut segment) = Segment::open(disk, info.first, None)? else { return Ok(()) };
     while let Found::Frame(frame) = segment.skim(disk)? {
         info.last = frame.sequence;
         info.unpacked += u64::from(frame.records);
-        if frame.earliest != 0 {
-            info.earliest = if info.earliest == 0 { frame.earliest } else { info.earliest.min(frame.earliest) };
-        }
-        info.latest = info.latest.max(frame.latest);
+        info.earliest = info.earliest.into_iter().chain(commit_time(frame.earliest)).min();
+        info.latest = info.latest.max(commit_time(frame.latest));
     }
     Ok(())
 }

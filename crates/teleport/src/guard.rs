@@ -24,6 +24,7 @@ use driftless_core::model::{
 use driftless_core::pages::Pages;
 use driftless_core::source::Fut;
 use driftless_core::store::{Range, Store};
+use driftless_core::timing::wall_clock;
 use parking_lot::{Mutex, MutexGuard};
 
 /// The prefix of the keys under which a cluster's auth servers write their heartbeats.
@@ -377,10 +378,6 @@ async fn read(items: Option<&ClusterStore>, range: &OnceLock<Range>) -> Result<V
         }
     }
     Ok(heartbeats)
-}
-
-fn wall_clock() -> Micros {
-    jiff::Timestamp::now().as_microsecond()
 }
 
 #[cfg(test)]

@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use driftless_core::backoff;
 use driftless_core::model::Micros;
+use driftless_core::timing::wall_clock;
 use driftless_objects::layout::is_session;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
-
-use crate::ops::wall_clock;
 
 /// The pauses before a session is checked again. Teleport writes thumbnails and summaries after the announcement.
 const RECHECKS: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(600)];

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::time;
 use driftless_core::telemetry::waits::waiting;
+use driftless_core::timing::wall_clock;
 use driftless_engine::reason::Reason;
 use driftless_engine::status::Phase;
 use driftless_objects::layout::Layout;
@@ -16,9 +17,9 @@ use crate::ops::control::{self, Process, Request};
 use crate::ops::objects::run::frontier;
 use crate::ops::objects::{ObjectRoute, check, difference};
 use crate::ops::outcome::{Copied, Verified};
+use crate::ops::owner;
 use crate::ops::promote::{self, Receipt, Source};
 use crate::ops::view::{State, View, positions};
-use crate::ops::{owner, wall_clock};
 
 /// LIMIT: how long `verify` waits for a running pipeline to append the newest lines of a log file.
 const LOG_LAG: Duration = Duration::from_secs(5);

@@ -10,6 +10,7 @@ use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, Micros, PartitionId, Position, time};
 use driftless_core::telemetry::names;
 use driftless_core::telemetry::waits::waiting;
+use driftless_core::timing::wall_clock;
 use driftless_engine::reason::Reason;
 use driftless_engine::report::{self, Gauges};
 use driftless_engine::status::{Phase, Shared};
@@ -27,7 +28,7 @@ use crate::ops::objects::announcements::{Announcements, Check};
 use crate::ops::objects::schedule::{Announced, DAY, Listing, Schedule};
 use crate::ops::objects::{ObjectRoute, difference};
 use crate::ops::run::PROMOTED;
-use crate::ops::{control, wall_clock, work};
+use crate::ops::{control, work};
 
 /// How often to poll the schedule, the announcements and the status.
 const POLL: Duration = Duration::from_millis(100);

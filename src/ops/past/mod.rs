@@ -13,10 +13,12 @@ use driftless_core::endpoint::SourceEndpoint;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, HistoryRange, Micros, PartitionId, PipelineId, Position, Table};
 use driftless_core::store::Store;
+use driftless_core::timing::wall_clock;
 use driftless_engine::mode::Mode;
 use driftless_engine::status::Shared;
 use driftless_journal::past::{Past, RecoveryPoint, Span, Speed, find_point};
 use driftless_journal::{Cursor, Disk, Keys, Reader, list};
+use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline as Configured};
@@ -24,7 +26,7 @@ use crate::ops::journal::Bound;
 use crate::ops::local::Local;
 use crate::ops::route::Route;
 use crate::ops::shared::Log;
-use crate::ops::{halt_on, owner, wall_clock, work};
+use crate::ops::{halt_on, owner, work};
 
 /// A replay or restore of one pipeline.
 pub(super) struct PastRun<'c> {
@@ -295,17 +297,22 @@ pub(super) fn seek(bound: &Bound, disk: &Arc<dyn Disk>, keys: &Keys, through: u6
     }
     match find_point(disk, keys, &bound.resolve(disk, keys)?, through) {
         // The journal does not know what happened before it was created.
-        Ok(found) if found.latest == 0 && matches!(bound, Bound::Time(time) if *time < time_range(disk)?.0) => Ok(None),
+        Ok(found)
+            if found.latest.is_none()
+                && matches!(bound, Bound::Time(time) if time_range(disk)?.is_some_and(|(made, _)| *time < made.as_microsecond())) =>
+        {
+            Ok(None)
+        }
         Err(error) if error.fault() == Fault::PositionLost => Ok(None),
         found => found.map(Some),
     }
 }
 
-/// Returns a journal's creation time (by the writer's clock) and the newest commit time in it. An unknown time is 0.
-pub(super) fn time_range(disk: &Arc<dyn Disk>) -> Result<(Micros, Micros)> {
+/// Returns a journal's creation time (by the writer's clock) and the newest time in it; `None` if it is empty.
+pub(super) fn time_range(disk: &Arc<dyn Disk>) -> Result<Option<(Timestamp, Timestamp)>> {
     let segments = list(disk)?;
-    let made = segments.first().map_or(0, |first| first.made);
-    Ok((made, segments.iter().map(|segment| segment.latest).max().unwrap_or(0)))
+    let latest = segments.iter().filter_map(|segment| segment.latest).max();
+    Ok(segments.first().and_then(|first| first.made).map(|made| (made, latest.unwrap_or(made))))
 }
 
 /// Reads a speed: `max`, or a factor such as `10x`.

@@ -12,6 +12,7 @@ use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Claim, Micros, Owner, PipelineId, PromotedRole, Promotion};
 use driftless_core::sink::Sink;
 use driftless_core::source::Fut;
+use driftless_core::timing::wall_clock;
 use driftless_engine::pipeline::Demote;
 use jiff::{SignedDuration, Timestamp};
 use uuid::Uuid;
@@ -19,7 +20,6 @@ use uuid::Uuid;
 use crate::ops::promote::Receipt;
 use crate::ops::route::Route;
 use crate::ops::status::inspect;
-use crate::ops::wall_clock;
 
 /// Returns the destination's promotion mark, if the destination is the live store now.
 ///

@@ -15,6 +15,7 @@ use std::time::Instant;
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{Layout, Micros, PipelineRecord, PromotedRole, Promotion, time};
+use driftless_core::timing::wall_clock;
 use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_engine::reason::Reason;
 use driftless_objects::layout::Layout as ObjectLayout;
@@ -32,7 +33,7 @@ use crate::ops::reasons::Reasons;
 use crate::ops::route::Route;
 use crate::ops::status::Seen;
 use crate::ops::view::{State, was_consistent};
-use crate::ops::{owner, shared, status, wall_clock};
+use crate::ops::{owner, shared, status};
 
 mod catch_up;
 pub mod mark;

@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 
-/// Microseconds since the Unix epoch, UTC.
+/// Microseconds since the Unix epoch, UTC: the form of a time in rows and frames, and of what is compared with them.
 pub type Micros = i64;
 
 /// A key-value item in a form that every backend understands.
@@ -27,4 +27,9 @@ impl Item {
 /// Returns a time for messages, in whole seconds.
 pub fn time(at: Micros) -> String {
     Timestamp::from_microsecond(at).map(|at| format!("{at:.0}")).unwrap_or_default()
+}
+
+/// Decodes the commit time of a row or a frame, which store 0 if the source gives none.
+pub fn commit_time(at: Micros) -> Option<Timestamp> {
+    Timestamp::from_microsecond(at).ok().filter(|_| at != 0)
 }

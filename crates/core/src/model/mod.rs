@@ -25,7 +25,7 @@ pub use claim::{Activity, Claim, HistoryRange, LaneRecord, Owner, PipelineId, Pi
 pub use event::Event;
 pub use finding::{Finding, Level, Unseen};
 pub use hash::bucket;
-pub use item::{Item, Micros, time};
+pub use item::{Item, Micros, commit_time, time};
 pub use loopback::is_loopback;
 pub use marks::{CheckpointEntry, WalkId};
 pub use position::{PartitionId, Position};

@@ -15,6 +15,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use driftless_core::backoff::Backoff;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::Micros;
+use driftless_core::timing::wall_clock;
 use etcd_client::LeaseTimeToLiveOptions;
 use futures_util::stream::{
     StreamExt as _, TryStreamExt as _, {self},
@@ -149,7 +150,7 @@ impl Leases {
         self.observe_term(answer.header().map_or(0, etcd_client::ResponseHeader::raft_term));
         let left = left(answer.ttl(), answer.granted_ttl());
         let granted = u32::try_from(answer.granted_ttl()).unwrap_or(u32::MAX);
-        let ends = if left < 0 { LeaseEnd::Gone } else { LeaseEnd::At(end(wall()?, left), granted) };
+        let ends = if left < 0 { LeaseEnd::Gone } else { LeaseEnd::At(end(wall_clock(), left), granted) };
         let mut known = cache.known.lock();
         let ends = stable_end(known.get(&lease).map(|known| known.ends), ends);
         if known.len() >= MAX_CACHED {
@@ -178,8 +179,8 @@ fn end(now: Micros, left: i64) -> Micros {
 }
 
 /// Returns the expiry time for a key whose lease has ended, but which etcd has not deleted yet: a few seconds from now.
-pub(crate) fn imminent_end() -> Result<Micros> {
-    wall().map(|now| end(now, 0))
+pub(crate) fn imminent_end() -> Micros {
+    end(wall_clock(), 0)
 }
 
 /// Chooses between the cached end of a lease (`known`) and the end that etcd has just reported (`asked`). Keeps the
@@ -200,13 +201,6 @@ fn stable_end(known: Option<LeaseEnd>, asked: LeaseEnd) -> LeaseEnd {
 fn good_for(left: i64) -> Duration {
     let third = Duration::from_secs(u64::try_from(left).unwrap_or_default()) / 3;
     third.min(GOOD_FOR)
-}
-
-/// Returns the time of the wall clock.
-pub(crate) fn wall() -> Result<Micros> {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).ok();
-    let micros = since.and_then(|since| Micros::try_from(since.as_micros()).ok());
-    micros.ok_or_else(|| Error::config("cannot use this machine's clock: it shows a time before 1970; correct it"))
 }
 
 /// Limits the number of requests per second.

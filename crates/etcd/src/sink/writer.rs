@@ -8,12 +8,12 @@ use std::sync::Arc;
 use driftless_core::conditional::{Answer, Lane};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, Claim, Commit, Op, PipelineId, shown};
+use driftless_core::timing::wall_clock;
 use etcd_client::{Compare, CompareOp, Error as ClientError, Txn, TxnOp};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use crate::body::Body;
-use crate::connect::lease::wall;
 use crate::fault::{Cause, cause};
 use crate::layout::Keys;
 use crate::lease_repair;
@@ -80,7 +80,7 @@ impl EtcdLane {
     /// Sends a commit once. Returns `None` if one of its leases no longer exists; the next attempt uses new leases.
     async fn send_once(&self, commit: &Commit, positions: &Checkpoint) -> Result<Option<Answer>> {
         let prefix = &self.prefix;
-        let folded = Folded::of(&commit.changes, &prefix.keys, wall()?)?;
+        let folded = Folded::of(&commit.changes, &prefix.keys, wall_clock())?;
         let leases = prefix.grants.leases(&folded.buckets).await?;
         let mut ops = vec![TxnOp::put(self.names.number(), ledger::text(commit.number), None)];
         let moved = commit.upto.iter().map(|(partition, _)| partition);

@@ -21,7 +21,7 @@ use driftless_core::tail::TaskTail;
 use driftless_core::telemetry::{
     names, {self},
 };
-use driftless_core::timing::Timing;
+use driftless_core::timing::{Timing, wall_clock};
 use etcd_client::proto::{PbEvent, PbKeyValue, PbWatchResponse};
 use futures_util::FutureExt as _;
 use metrics::gauge;
@@ -327,7 +327,7 @@ impl Follower {
         };
         let leases: BTreeSet<i64> = events.iter().filter_map(leased).collect();
         let ends = self.reader.leases.ends_within(&leases, self.timing().limits.rewatch()).await?;
-        let (now, at) = (Instant::now(), lease::wall()?);
+        let (now, at) = (Instant::now(), wall_clock());
         for (lease, ends) in &ends {
             self.refresh.due.delivered(*lease, *ends, now, at);
         }
@@ -379,7 +379,7 @@ impl Follower {
     /// Adds rows of renewed leases at the stream's present position. Each row gets its own mark (resume position), so
     /// that it does not count as part of the next transaction.
     async fn push_renewed(&mut self, found: Rows) -> Result<()> {
-        let (at, revision) = (lease::wall()?, self.link.assembler.cursor());
+        let (at, revision) = (wall_clock(), self.link.assembler.cursor());
         for row in &found.rows {
             let mut body = Vec::new();
             if !self.reader.body(row, &found.ends, &mut body)? {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use driftless_core::error::{Fault, Result};
 use driftless_core::source::Fut;
+use driftless_core::timing::wall_clock;
 use etcd_client::proto::PbKeyValue;
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -210,7 +211,7 @@ impl Refresh {
 
     /// Handles the result of a read. Returns the rows that the stream may deliver at its current revision, `cursor`.
     pub(super) fn take(&mut self, found: Result<ReadResult>, cursor: i64) -> Result<Option<Rows>> {
-        let (now, wall) = (Instant::now(), lease::wall()?);
+        let (now, wall) = (Instant::now(), wall_clock());
         match found {
             Ok(ReadResult::Asked(answers)) => {
                 for (lease, listed, info) in answers {

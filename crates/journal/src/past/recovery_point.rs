@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Checkpoint, Micros, PartitionId, Position};
+use driftless_core::model::{Batch, Checkpoint, Micros, PartitionId, Position, commit_time};
 
 use super::{instant, part};
 use crate::reader::{Fetched, Reader};
@@ -38,8 +38,8 @@ pub struct RecoveryPoint {
     pub frame: u64,
     /// Whether the journal has a change after `at`.
     pub has_more: bool,
-    /// The latest known commit time up to `at`; 0 if none is known. Meaningful only for [`Bound::Time`].
-    pub latest: Micros,
+    /// The latest known commit time up to `at`. Meaningful only for [`Bound::Time`].
+    pub latest: Option<jiff::Timestamp>,
 }
 
 /// Resolves `bound` to a checkpoint between source transactions. Reads no frame after `through`.
@@ -151,7 +151,7 @@ fn seek(mut reader: Reader, bound: &Bound, latest: Micros, through: u64) -> Resu
     }
     let has_more = seeker.frame != 0;
     let frame = if has_more { seeker.frame } else { reader.needs() };
-    Ok(RecoveryPoint { at: seeker.at, frame, has_more, latest: seeker.latest })
+    Ok(RecoveryPoint { at: seeker.at, frame, has_more, latest: commit_time(seeker.latest) })
 }
 
 struct Seeker<'b> {

@@ -6,7 +6,8 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, Checkpoint, Micros, Table};
+use driftless_core::model::{Batch, Checkpoint, Micros, Table, commit_time};
+use jiff::Timestamp;
 
 use super::{Span, instant, part};
 use crate::reader::{Fetched, Reader};
@@ -137,10 +138,10 @@ fn gap_after(span: &Span) -> Result<Option<Error>> {
 pub struct Survey {
     /// Number of changes.
     pub changes: u64,
-    /// The earliest known commit time; 0 if there is none.
-    pub first: Micros,
-    /// The latest known commit time; 0 if there is none.
-    pub last: Micros,
+    /// The earliest known commit time.
+    pub first: Option<Timestamp>,
+    /// The latest known commit time.
+    pub last: Option<Timestamp>,
     /// The tables of these changes: each name once, with its latest definition.
     pub tables: Vec<Arc<Table>>,
     /// The first frame that is needed to replay the span.
@@ -164,9 +165,9 @@ fn read(span: &Span) -> Result<Survey> {
     let mut found = Survey { needs: span_reader.needs(), ..Survey::default() };
     while let Some(batch) = span_reader.next()? {
         found.changes += batch.len() as u64;
-        for row in batch.rows().filter(|row| row.at != 0) {
-            found.first = if found.first == 0 { row.at } else { found.first.min(row.at) };
-            found.last = found.last.max(row.at);
+        for at in batch.rows().filter_map(|row| commit_time(row.at)) {
+            found.first = Some(found.first.map_or(at, |first| first.min(at)));
+            found.last = found.last.max(Some(at));
         }
         add_tables(&mut found.tables, batch.tables());
     }

@@ -91,7 +91,7 @@ proptest! {
         prop_assert_eq!(end.has_more, (before(until) as usize) < all.len());
         // The latest commit time is known even at the beginning of a segment.
         let any = all[..before(until) as usize].iter().any(|(_, changes)| *changes > 0);
-        prop_assert!(!any || end.latest > 0);
+        prop_assert!(!any || end.latest.is_some());
         let expected: Vec<u32> = (before(from)..before(until))
             .flat_map(|number| std::iter::repeat_n(number, all[number as usize].1))
             .collect();
