@@ -100,12 +100,12 @@ fn status_reports_a_missing_sqlite_source_like_a_silent_server() {
         assert!(status["reason"].as_str().unwrap().starts_with("the source has not answered for "), "{status}");
     };
     assert_away(&first);
-    // Each retry begins a session, which opens the journal again. That must not look like news from the source.
+    // Each retry opens the journal again. That must not look like news from the source.
     let retried = site.until("the pipeline retries", PATIENCE, |status| {
         assert_away(status);
-        status["epoch"] != first["epoch"]
+        lag(status) > lag(&first) + 2.0
     });
-    site.until("the new session has published its status", PATIENCE, |status| {
+    site.until("the pipeline has retried again", PATIENCE, |status| {
         assert_away(status);
         lag(status) > lag(&retried) + 2.0
     });

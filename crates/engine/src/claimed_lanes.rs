@@ -253,6 +253,25 @@ impl<'a> ClaimedLanes<'a> {
         }
     }
 
+    /// Returns whether all lanes run, and have received nothing yet.
+    pub(crate) fn is_as_claimed(&self) -> bool {
+        self.dispatcher.frontier().last_seq() == 0
+            && self.dispatcher.lanes() == self.lanes.len()
+            && !self.lanes.is_empty()
+    }
+
+    /// Waits for `other` while the source's stream is closed. The lanes go on showing that their owner is alive.
+    pub(crate) async fn idle<T>(&mut self, other: impl Future<Output = T>) -> Result<T> {
+        (self.is_open, self.head) = (false, None);
+        self.publish(self.pipeline.clock.now());
+        tokio::select! {
+            biased;
+            ended = self.lanes.next() => Err(lane_ended(ended)),
+            live = self.watch.alarm() => Err(live),
+            came = other => Ok(came),
+        }
+    }
+
     /// Requests the source's head and publishes the status, once a second. Also publishes the status as soon as the
     /// frontier has reached the newest head.
     pub(crate) fn tick(&mut self) {

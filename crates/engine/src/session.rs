@@ -11,7 +11,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use driftless_core::error::{Fault, Result};
+use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, PipelineRecord, Position, Table, WalkId};
 use driftless_core::source::Tail;
 use driftless_core::telemetry::waits::waiting;
@@ -24,6 +24,7 @@ use crate::phase::{covered_tables, follow, snapshot};
 use crate::pipeline::{Pipeline, RepairRequest};
 use crate::plan::{self, Plan};
 use crate::reason::Reason;
+use crate::retry::{self, Reaction};
 use crate::status::Phase;
 use crate::{preflight, report};
 
@@ -49,7 +50,18 @@ pub(crate) async fn run(
         claimed.report_gap(gap);
     }
     let mut tail = None;
-    let phases = run_phases(&mut claimed, &lanes, gap_here.is_some(), &mut tail, repairs, made_progress);
+    let phases = async {
+        let mut failures = 0;
+        loop {
+            let Err(error) =
+                run_phases(&mut claimed, &lanes, gap_here.is_some(), &mut tail, repairs, made_progress).await;
+            if !claimed.is_as_claimed() {
+                return Err::<Infallible, _>(error);
+            }
+            (tail, failures) = (None, failures + 1);
+            sit_out(&mut claimed, error, failures).await?;
+        }
+    };
     let Err(error) = pipeline.unless_stopped(Box::pin(phases)).await;
     let is_stop = error.fault() == Fault::Stopped && pipeline.is_stopping();
     let result = if is_stop { wind_down(&mut claimed, tail.take()).await } else { Err(error) };
@@ -69,6 +81,29 @@ pub(crate) async fn run(
         };
     }
     result
+}
+
+/// Pauses after `error` if the source is away, so that the phases can run again under the same claim: an outage of a day
+/// must not raise the epoch every few seconds. Otherwise returns `error`.
+async fn sit_out(claimed: &mut ClaimedLanes<'_>, error: Error, failures: u32) -> Result<()> {
+    let (pipeline, timing) = (claimed.pipeline, claimed.pipeline.settings.timing);
+    let has_worked = !claimed.dispatcher.routed().tail().is_empty();
+    let Reaction::Restart(pause) = retry::of_attempt(error.fault(), failures, has_worked, timing.periods.retry) else {
+        return Err(error);
+    };
+    pipeline.status.update(|status| status.reason = Some(Reason::Failed(error.to_string())));
+    let is_away = async {
+        tokio::select! {
+            biased;
+            head = pipeline.source.head() => head.is_err_and(|error| error.fault().is_recoverable()),
+            () = pipeline.clock.sleep(timing.limits.answer) => true,
+        }
+    };
+    if !claimed.idle(is_away).await? {
+        return Err(error);
+    }
+    report::attempt_ended(pipeline.settings.stream.as_str(), &error, failures, pause);
+    claimed.idle(pipeline.clock.sleep(pause)).await
 }
 
 /// Lets the lanes commit what they have received, and tells the source how far they have come.

@@ -77,6 +77,11 @@ impl Dispatcher {
         self.inboxes.clear();
     }
 
+    /// Returns the number of lanes that it feeds.
+    pub(crate) fn lanes(&self) -> usize {
+        self.inboxes.len()
+    }
+
     /// Returns the frontier, which records the progress of all lanes.
     pub fn frontier(&self) -> &Frontier {
         &self.frontier

@@ -120,7 +120,9 @@ pub(crate) async fn run(
 /// Lets the lanes write the changes that they have, then returns `error`.
 async fn drain_and_fail(claimed: &mut ClaimedLanes<'_>, tasks: SideTasks<'_>, error: Error) -> Result<Infallible> {
     drop(tasks);
-    claimed.drain().await?;
+    if !claimed.is_as_claimed() {
+        claimed.drain().await?;
+    }
     Err(error)
 }
 
