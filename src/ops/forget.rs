@@ -2,7 +2,7 @@
 //!
 //! Invariant: all pipelines are checked before anything is removed, because they may share a journal.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 
@@ -15,17 +15,17 @@ use crate::ops::owner::{self, Ownership};
 use crate::ops::promote::Source;
 use crate::ops::promote::seal::{drop_slot, release};
 use crate::ops::route::Route;
-use crate::ops::{replaced, shared, status, unchosen_readers};
+use crate::ops::{past, replaced, shared, status, unchosen_readers};
 
-/// A pipeline that no process runs. No process can start it while this value lives.
-struct Idle<'c> {
-    pipeline: &'c Pipeline,
-    route: Route,
-    ownership: Ownership,
-    /// The journal's lock, which keeps `capture` from writing. `None` if this pipeline removes no journal.
-    journal: Option<File>,
-    /// The pipelines that still need the slot and the journal.
+/// A folder below `state_dir`: that of a pipeline to remove, or of its reader.
+struct LocalFolder<'c> {
+    /// The pipeline that it is removed for.
+    pipeline: &'c str,
+    local: Local,
+    /// The pipelines that stay, and still need the slot and the journal of this name.
     others: Vec<String>,
+    /// The lock of a journal that is removed. It keeps `capture` from writing.
+    _journal: Option<File>,
 }
 
 /// Removes each pipeline's records at the destination, its slot, and its local folder, whose journal may hold the
@@ -35,105 +35,88 @@ struct Idle<'c> {
 /// # Errors
 /// Config, while a process runs one of the pipelines.
 pub async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
-    let mut all = Vec::new();
+    let (mut routes, mut owned, mut folders) = (Vec::new(), Vec::new(), BTreeMap::new());
+    let runs = |name| Error::config(format!("cannot forget {name}: a process runs this pipeline; stop it first"));
     for pipeline in &config.pipelines {
-        all.push(idle(config, pipeline).await?);
+        let route = Route::open(config, pipeline)?;
+        route.refuse_other_sides()?;
+        if status::is_running(&route).await? {
+            return Err(runs(&pipeline.name));
+        }
+        routes.push((owner::acquire_or_fail(&route.local, &format!("forget {}", pipeline.name))?, route));
     }
-    let mut objects = Vec::new();
-    for pipeline in &config.object_pipelines {
-        let (name, local) = (&pipeline.name, Local::new(&config.state_dir, &pipeline.name));
-        let runs = || Error::config(format!("cannot forget {name}: a process runs this pipeline; stop it first"));
-        objects.push((name, owner::acquire(&local)?.ok_or_else(runs)?, local));
+    for name in config.object_pipelines.iter().map(|pipeline| &pipeline.name) {
+        owned.push(owner::acquire(&Local::new(&config.state_dir, name))?.ok_or_else(|| runs(name))?);
+    }
+    let readers = config.pipelines.iter().map(|pipeline| (&*pipeline.reader, &*pipeline.name));
+    for (name, pipeline) in config.names().into_iter().map(|name| (name, name)).chain(readers) {
+        if !folders.contains_key(name) {
+            folders.insert(name, lock(config, name, pipeline)?);
+        }
     }
     let mut done = Vec::new();
-    for Idle { pipeline, route, ownership, others, .. } in &all {
+    for (ownership, route) in &routes {
+        let (pipeline, others) = (&route.pipeline, &folders[&*route.pipeline.reader].others);
         release(route, ownership.owner()).await?;
-        done.push((pipeline.name.clone(), format!("removed its records from {}", route.sink.place)));
-        let stays = "the topics stay, with all captured data; delete them with Kafka's tools if they hold secrets";
-        done.extend(pipeline.dst.is_topic().then(|| (pipeline.name.clone(), stays.to_owned())));
+        let topics = "the topics stay, with all captured data; delete them with Kafka's tools if they hold secrets";
         let slot = if others.is_empty() {
-            drop_slot(config, pipeline, route, Source::Answers).await
+            drop_slot(config, route, false).await
         } else {
             Some(format!("kept the journal and any slot of reader {} for: {}", pipeline.reader, others.join(", ")))
         };
-        done.extend(slot.map(|what| (pipeline.name.clone(), what)));
+        let notes = [
+            Some(format!("removed its records from {}", route.sink.place)),
+            pipeline.dst.is_topic().then(|| topics.to_owned()),
+            slot,
+        ];
+        done.extend(notes.into_iter().flatten().map(|what| (pipeline.name.clone(), what)));
     }
-    for Idle { pipeline, route, journal, others, .. } in &all {
-        if journal.is_some() {
-            done.push((
-                pipeline.name.clone(),
-                clear(&Local::new(&config.state_dir, &pipeline.reader), Journal::Remove)?,
-            ));
-        } else if shared::folder(config, pipeline).is_dir() {
-            Cursor::remove(&Folder::at(&shared::folder(config, pipeline)), &pipeline.name)?;
+    for (name, LocalFolder { pipeline, local, others, .. }) in &folders {
+        let journal = local.file(shared::FOLDER);
+        if !others.is_empty() && journal.is_dir() {
+            cursors(config).try_for_each(|cursor| Cursor::remove(&Folder::at(&journal), &cursor))?;
         }
-        let is_cleared = all.iter().any(|idle| idle.journal.is_some() && idle.pipeline.reader == pipeline.name);
-        if !is_cleared {
-            let journal =
-                if others.is_empty() || pipeline.reader != pipeline.name { Journal::Remove } else { Journal::Keep };
-            done.push((pipeline.name.clone(), clear(&route.local, journal)?));
+        if (others.is_empty() || name == pipeline) && local.dir().is_dir() {
+            done.push(((*pipeline).to_owned(), clear(local, !others.is_empty())?));
         }
-    }
-    for (name, _ownership, local) in objects {
-        done.push((name.clone(), clear(&local, Journal::Remove)?));
     }
     Ok(done)
 }
 
-/// Checks that a pipeline may be removed, and keeps other processes from running it.
-async fn idle<'c>(config: &Config, pipeline: &'c Pipeline) -> Result<Idle<'c>> {
-    let (name, route) = (&pipeline.name, Route::open(config, pipeline)?);
-    let refused = |why: &str| Error::config(format!("cannot forget {name}: {why}"));
-    route.refuse_other_sides()?;
-    let others = other_readers(config, pipeline)?;
-    if status::is_running(&route).await? {
-        return Err(refused("a process runs this pipeline; stop it first"));
+/// Finds out who else needs the folder `name`. If nobody does, locks its journal.
+fn lock<'c>(config: &Config, name: &str, pipeline: &'c str) -> Result<LocalFolder<'c>> {
+    let local = Local::new(&config.state_dir, name);
+    let staying = config.unselected.iter().filter(|other| other.reader == name || other.name == name);
+    let mut others: BTreeSet<_> = staying.map(|other| other.name.clone()).collect();
+    let journal = local.file(shared::FOLDER);
+    if journal.is_dir() {
+        // The journal also knows the pipelines of other files.
+        others.extend(Cursor::all(&Folder::at(&journal))?.into_iter().map(|cursor| cursor.name));
+        others.retain(|other| cursors(config).all(|own| own != *other));
     }
-    let ownership = owner::acquire_or_fail(&route.local, &format!("forget {name}"))?;
-    // Of the pipelines that share a journal, the first removes it.
-    let is_first =
-        config.pipelines.iter().find(|one| one.reader == pipeline.reader).is_some_and(|one| one.name == *name);
-    let journal = if is_first && others.is_empty() {
-        Local::new(&config.state_dir, &pipeline.reader).lock_journal()
-    } else {
-        Ok(None)
-    };
-    let journal = journal.map_err(|_| refused("a process writes its journal; stop it first"))?;
-    Ok(Idle { pipeline, route, ownership, journal, others })
+    let is_written =
+        |_| Error::config(format!("cannot forget {pipeline}: a process writes its journal; stop it first"));
+    let _journal = if others.is_empty() { local.lock_journal().map_err(is_written)? } else { None };
+    Ok(LocalFolder { pipeline, local, others: others.into_iter().collect(), _journal })
 }
 
-/// Returns the pipelines that stay, and share the reader of `pipeline`. The journal also knows those of other files.
-fn other_readers(config: &Config, pipeline: &Pipeline) -> Result<Vec<String>> {
-    let mut names: BTreeSet<_> = unchosen_readers(config, pipeline).into_iter().map(str::to_owned).collect();
-    let folder = shared::folder(config, pipeline);
-    if folder.is_dir() {
-        // An unfinished restore or replay goes with its pipeline.
-        let is_chosen = |name: &str| {
-            config.names().iter().any(|one| matches!(name.strip_prefix(one), Some("" | "-restore" | "-replay")))
-        };
-        names.extend(
-            Cursor::all(&Folder::at(&folder))?.into_iter().map(|cursor| cursor.name).filter(|name| !is_chosen(name)),
-        );
-    }
-    Ok(names.into_iter().collect())
-}
-
-/// What becomes of a journal in the folder of a removed pipeline.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Journal {
-    Keep,
-    Remove,
+/// Returns the names under which the chosen pipelines read journals. An unfinished restore or replay goes with them.
+fn cursors(config: &Config) -> impl Iterator<Item = String> {
+    config
+        .names()
+        .into_iter()
+        .flat_map(|name| [name.to_owned(), past::name(name, "restore"), past::name(name, "replay")])
 }
 
 /// Removes a pipeline's folder. Keeps `replaced.jsonl`, because the items in that file may exist nowhere else. Returns
 /// a sentence about what was removed.
-fn clear(local: &Local, journal: Journal) -> Result<String> {
+fn clear(local: &Local, keeps_journal: bool) -> Result<String> {
     let folder = local.dir();
     let failed = |error: io::Error| Error::config(format!("cannot remove {}", folder.display())).because(error);
     let (mut kept, has_journal) = ("", local.file(shared::FOLDER).exists());
     for entry in fs::read_dir(folder).map_err(failed)? {
         let entry = entry.map_err(failed)?;
-        if journal == Journal::Keep && entry.file_name() == shared::FOLDER {
+        if keeps_journal && entry.file_name() == shared::FOLDER {
             continue;
         }
         if entry.file_name() == replaced::FILE {
@@ -144,7 +127,7 @@ fn clear(local: &Local, journal: Journal) -> Result<String> {
             fs::remove_file(entry.path()).map_err(failed)?;
         }
     }
-    if has_journal && journal == Journal::Keep {
+    if has_journal && keeps_journal {
         return Ok(format!("removed its own files from {}", folder.display()));
     }
     let journal = if has_journal { ", with its journal" } else { "" };

@@ -32,6 +32,7 @@ pub(super) fn pipeline(
     stop: CancellationToken,
 ) -> Pipeline {
     let (configured, given) = (&route.pipeline, config.permissions);
+    let starts_with_diff = given.starts_with_diff || configured.snapshot == Snapshot::Diff;
     Pipeline {
         settings: Settings {
             stream: route.stream.clone(),
@@ -43,7 +44,7 @@ pub(super) fn pipeline(
             permissions: Permissions {
                 force: given.force || configured.force,
                 prune: given.prune || configured.prune,
-                starts_with_diff: given.starts_with_diff || configured.snapshot == Snapshot::Diff,
+                starts_with_diff,
                 ..given
             },
             timing: config.timing,
@@ -57,7 +58,7 @@ pub(super) fn pipeline(
         converter: Arc::clone(&route.converter),
         guard: route.guard().map(|guard| Arc::new(guard) as _),
         demotion: None,
-        replaced: replaced(route),
+        replaced: replaced(route).filter(|_| starts_with_diff),
         clock: Arc::new(RealClock::default()),
         host: Arc::new(ThreadHost::new(tokio::runtime::Handle::current())),
         status,
@@ -66,11 +67,10 @@ pub(super) fn pipeline(
 }
 
 /// Returns the writer of `replaced.jsonl`, which saves the items that the first copy overwrites or removes. Only a
-/// pipeline with `snapshot: diff` and the Teleport layout saves them. For other pipelines, returns `None`.
+/// pipeline with the Teleport layout saves them. For other pipelines, returns `None`.
 fn replaced(route: &Route) -> Option<Arc<dyn Keep>> {
     let [_, codec] = route.codecs.clone();
-    (route.pipeline.snapshot == Snapshot::Diff && route.is_cluster())
-        .then(|| Arc::new(Replaced::new(&route.local, codec)) as _)
+    route.is_cluster().then(|| Arc::new(Replaced::new(&route.local, codec)) as _)
 }
 
 /// Makes this process the owner of a pipeline. If another process of this machine is the owner, says so in `status` and

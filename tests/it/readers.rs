@@ -1,9 +1,10 @@
 //! State belongs to what the configuration names, not to what a machine happens to have in its folders.
 
-use driftless_testkit::pg;
+use driftless_testkit::etcddb::EtcdDb;
 use driftless_testkit::program::Site;
 use driftless_testkit::teleport::{PgDb, SqliteDb, assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
+use driftless_testkit::{etcd, pg};
 
 #[test]
 fn an_added_pipeline_keeps_the_slot_on_a_machine_without_state() {
@@ -56,6 +57,50 @@ fn an_added_pipeline_keeps_the_slot_on_a_machine_without_state() {
     configure("reader: old\n", &["third"]);
     site.done("forget", &[]);
     assert!(slots().is_empty() && !state.join("old").exists());
+}
+
+#[test]
+fn a_pipeline_with_a_new_reader_leaves_its_old_journal_to_the_others() {
+    let site = Site::new("old-reader", "");
+    let src = SqliteDb::create(site.folder().join("src"), &items(5)).yaml();
+    let one = |name: &str| {
+        format!("- {{ name: {name}, src: {src}, dst: {} }}\n", SqliteDb::at(site.folder().join(name)).yaml())
+    };
+    site.configure(&format!("reader: a\npipelines:\n{}{}", one("a"), one("b")));
+    let (running, journal) = (site.start("run", &[]), site.folder().join("state/a/journal"));
+    site.wait("the journal knows its readers", PATIENCE, || journal.join("b.reader").exists());
+    assert!(running.stop(PATIENCE).success(), "{}", site.log());
+    site.configure(&format!("reader: new\npipelines:\n{}", one("a")));
+    site.done("forget", &[]);
+    assert!(journal.join("b.reader").exists() && !journal.join("a.reader").exists());
+}
+
+#[test]
+fn another_number_of_lanes_waits_for_the_source_and_then_resyncs() {
+    let site = Site::new("relaned", "");
+    let (source, away) = (SqliteDb::create(site.folder().join("src"), &items(50)), site.folder().join("away"));
+    let sink = EtcdDb::empty(etcd::sink(), "relaned");
+    let start = |lanes: u16| {
+        site.configure(&format!("name: relaned\nsrc: {}\ndst: {}\nlanes: {lanes}\n", source.yaml(), sink.yaml()));
+        site.start("run", &[])
+    };
+    let lanes =
+        || sink.server.dump("/driftless/lane/relaned/").iter().filter(|row| row.key.ends_with(b"epoch")).count();
+    let running = start(3);
+    site.until_caught_up(PATIENCE);
+    assert!(running.stop(PATIENCE).success(), "{}", site.log());
+    let before = sink.dump().len();
+    source.delete("/apps/foo");
+    std::fs::rename(&source.folder, &away).unwrap();
+    let running = start(2);
+    site.wait("the pipeline is claimed", PATIENCE, || site.log().contains("keeping the old `lanes`"));
+    assert!(running.stop(PATIENCE).success(), "{}", site.log());
+    assert_eq!((lanes(), &site.status()["was_consistent"]), (3, &true.into()));
+    std::fs::rename(&away, &source.folder).unwrap();
+    let running = start(2);
+    site.until_caught_up(PATIENCE);
+    assert_eq!((lanes(), sink.dump().len()), (2, before - 1));
+    assert!(running.stop(PATIENCE).success(), "{}", site.log());
 }
 
 #[test]

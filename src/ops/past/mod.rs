@@ -49,7 +49,7 @@ impl<'c> PastRun<'c> {
     /// Config, if the pipeline has no journal, or if the journal belongs to another source. Also if a configured
     /// pipeline is named `<pipeline>-<verb>`, because this command saves its progress under that name.
     pub(super) fn new(config: &'c Config, configured: &'c Configured, verb: &'static str, force: bool) -> Result<Self> {
-        let name = format!("{}-{verb}", configured.name);
+        let name = name(&configured.name, verb);
         if config.pipelines.iter().any(|pipeline| pipeline.name == name) {
             return Err(Error::config(format!(
                 "cannot {verb} {}: this command saves its progress under the name {name}, but a pipeline already has \
@@ -328,4 +328,9 @@ pub(super) fn speed(text: &str) -> Result<Speed> {
         Some(times) => Ok(Speed::Times(times)),
         None => Err(Error::config(format!("cannot read the speed {text:?}: write `max`, or a factor such as `10x`"))),
     }
+}
+
+/// Returns the name under which a `restore` or a `replay` (the `verb`) of `pipeline` saves its progress.
+pub(super) fn name(pipeline: &str, verb: &str) -> String {
+    format!("{pipeline}-{verb}")
 }

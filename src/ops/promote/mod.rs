@@ -275,7 +275,7 @@ pub async fn promote(
         let mut receipt = receipt.clone();
         if status::inspect(&route).await?.is_some() {
             let ownership = own(&route.local, &route.timing.limits).await?;
-            receipt.warnings.extend(drop_slot(&config, pipeline, &route, receipt.source).await);
+            receipt.warnings.extend(drop_slot(&config, &route, receipt.source == Source::Lost).await);
             release(&route, ownership.owner()).await?;
         }
         done(&receipt)?;

@@ -70,9 +70,9 @@ pub async fn seal(
         receipt.warnings.extend(warning);
         failpoint::reach("promote-marked");
     }
-    for LockedCopy { pipeline, route, ownership, receipt } in &mut all {
+    for LockedCopy { route, ownership, receipt, .. } in &mut all {
         // Remove the record last: as long as it exists, the next `promote` repeats these steps.
-        receipt.warnings.extend(drop_slot(config, pipeline, route, receipt.source).await);
+        receipt.warnings.extend(drop_slot(config, route, receipt.source == Source::Lost).await);
         release(route, ownership.owner()).await?;
         done(receipt)?;
     }
@@ -129,12 +129,13 @@ pub async fn release(route: &Route, owner: &Owner) -> Result<()> {
 }
 
 /// Removes the slot that the pipeline has at its source. Returns what the operator must do if that is not possible now.
-/// Does not wait for a `source` that is lost.
-pub async fn drop_slot(config: &Config, pipeline: &Pipeline, route: &Route, source: Source) -> Option<String> {
+/// Does not wait for a source that `is_lost`.
+pub async fn drop_slot(config: &Config, route: &Route, is_lost: bool) -> Option<String> {
+    let pipeline = &route.pipeline;
     let slot = route.source.slot.as_ref().filter(|_| unchosen_readers(config, pipeline).is_empty())?;
     let dropped = tokio::time::timeout(route.timing.limits.answer, slot.remove());
-    let is_gone = source == Source::Answers
-        && matches!(dropped.await, Ok(Ok(found)) if found.iter().all(|finding| finding.level != Level::Error));
+    let is_gone =
+        !is_lost && matches!(dropped.await, Ok(Ok(found)) if found.iter().all(|finding| finding.level != Level::Error));
     (!is_gone).then(|| {
         format!(
             "the old source still keeps its log for this pipeline; when it answers again, run \
