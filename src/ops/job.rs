@@ -25,12 +25,12 @@ pub struct VerifyOptions {
 /// One pipeline of a [`crate::Replicator`]. A pipeline that reads a topic has one job for each partition.
 pub struct Job<'c> {
     config: &'c Config,
-    kind: Kind<'c>,
+    pub(super) kind: Kind<'c>,
     pub(crate) status: Shared,
 }
 
 #[derive(Clone, Copy)]
-enum Kind<'c> {
+pub(super) enum Kind<'c> {
     Rows(&'c Pipeline),
     Objects(&'c ObjectPipeline),
 }

@@ -1,13 +1,14 @@
 //! `run`: runs every configured pipeline until it is told to stop. Each pipeline has its own control socket. A pipeline
 //! that fails stops only itself.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::routing::{get, post};
 use driftless_core::error::{Error, Fault, Result};
+use driftless_core::source::Source;
 use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use driftless_core::timing::wall_clock;
 use driftless_engine::diff::tally::Tally;
@@ -24,12 +25,13 @@ use tokio_util::sync::CancellationToken;
 use crate::config::Config;
 use crate::ops::control::{Request, Server};
 use crate::ops::group::Member;
+use crate::ops::job::{Job, Kind};
 use crate::ops::local::Local;
 use crate::ops::objects::announcements::Announcements;
 use crate::ops::objects::run::Announcer;
 use crate::ops::objects::{self, ObjectRoute};
 use crate::ops::promote::mark;
-use crate::ops::route::Route;
+use crate::ops::route::{Followed, Route};
 use crate::ops::shared::reader;
 use crate::ops::status::inspect;
 use crate::ops::{control, halt_on, opposite, owner, pair, remote_head, work};
@@ -48,14 +50,39 @@ pub(super) const REPAIR_STOPPED: &str =
 /// Opened pipelines, ready to run.
 pub struct Pipelines {
     config: Arc<Config>,
-    routes: Vec<Route>,
-    readers: Vec<Arc<Relay>>,
-    /// For each entry of `routes`: the index in `readers` of the reader that feeds it, if there is one.
-    follows: Vec<Option<usize>>,
-    /// The pipelines that copy objects, each with the audit pipeline that announces its new recordings.
-    objects: Vec<(ObjectRoute, Option<Announcer>)>,
-    /// The statuses of `routes`, and then those of `objects`.
-    statuses: Vec<(Shared, Duration)>,
+    jobs: Vec<OpenJob>,
+    /// The readers of journaled sources, by name.
+    readers: BTreeMap<String, Arc<Relay>>,
+}
+
+/// An opened [`Job`].
+struct OpenJob {
+    status: Shared,
+    lag_budget: Duration,
+    sides: Sides,
+}
+
+enum Sides {
+    Rows(Box<Route>),
+    /// With the audit pipeline that announces new recordings.
+    Objects(Box<ObjectRoute>, Option<Announcer>),
+}
+
+impl OpenJob {
+    async fn run(self, config: &Config, stop: CancellationToken) -> Result<()> {
+        let name = self.status.get().name;
+        let ended = of_pipeline(name.as_str().into(), async {
+            match self.sides {
+                Sides::Rows(route) => Box::pin(whenever_assigned(config, *route, self.status.clone(), stop)).await,
+                Sides::Objects(route, announcer) => {
+                    Box::pin(objects::run::run(&route, announcer, stop)).await.map_err(|error| error.about(&name))
+                }
+            }
+        })
+        .await;
+        report_end(&Local::new(&config.state_dir, &name), &self.status, &ended);
+        ended
+    }
 }
 
 impl Pipelines {
@@ -65,69 +92,75 @@ impl Pipelines {
     /// # Errors
     /// Config, for the first pipeline that cannot be opened.
     pub fn open(config: &Arc<Config>, lost: &[&str]) -> Result<Self> {
-        let mut known: BTreeMap<&str, usize> = BTreeMap::new();
-        let (mut routes, mut readers, mut follows): (Vec<_>, Vec<Arc<Relay>>, Vec<_>) = Default::default();
-        for pipeline in &config.pipelines {
-            let mut follow = None;
-            routes.push(Route::open_through(config, pipeline, lost.contains(&&*pipeline.name), &mut |source| {
-                if !pipeline.is_journaled() {
-                    return Ok(source.0);
+        let mut all = Self { config: Arc::clone(config), jobs: Vec::new(), readers: BTreeMap::new() };
+        for Job { kind, status, .. } in Job::all(config) {
+            let (sides, lag_budget) = match kind {
+                Kind::Rows(pipeline) => {
+                    let is_lost = lost.contains(&&*pipeline.name);
+                    let route = Route::open_through(config, pipeline, is_lost, &mut |source| {
+                        all.through_reader(pipeline, source)
+                    })?;
+                    (Sides::Rows(route.into()), pipeline.lag_budget)
                 }
-                let name = pipeline.reader.as_str();
-                let index = match known.entry(name) {
-                    Entry::Occupied(known) => *known.get(),
-                    Entry::Vacant(new) => {
-                        readers.push(reader(config, pipeline, name, Ack::Sink, source)?);
-                        *new.insert(readers.len() - 1)
-                    }
-                };
-                follow = Some(index);
-                Ok(readers[index].source(&pipeline.name))
-            })?);
-            follows.push(follow);
+                Kind::Objects(pipeline) => (
+                    Sides::Objects(ObjectRoute::open_with(config, pipeline, status.clone())?.into(), None),
+                    pipeline.lag_budget,
+                ),
+            };
+            all.jobs.push(OpenJob { status, lag_budget, sides });
         }
-        let mut statuses: Vec<_> = config.pipelines.iter().map(|p| (Shared::new(&p.name), p.lag_budget)).collect();
-        let mut objects = Vec::new();
-        for pipeline in &config.object_pipelines {
-            let route = ObjectRoute::open(config, pipeline)?;
-            statuses.push((route.status.clone(), pipeline.lag_budget));
-            objects.push((route, None));
+        config.names().into_iter().enumerate().for_each(|(index, name)| all.connect_announcer(index, name));
+        Ok(all)
+    }
+
+    /// Returns what `pipeline` reads: the journal of `source`, if it has one.
+    fn through_reader(&mut self, pipeline: &crate::config::Pipeline, source: Followed) -> Result<Arc<dyn Source>> {
+        if !pipeline.is_journaled() {
+            return Ok(source.0);
         }
-        let mut work = Self { config: Arc::clone(config), routes, readers, follows, objects, statuses };
-        config.names().into_iter().enumerate().for_each(|(index, name)| work.connect_announcer(index, name));
-        Ok(work)
+        let reader = match self.readers.entry(pipeline.reader.clone()) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(reader(&self.config, pipeline, &pipeline.reader, Ack::Sink, source)?),
+        };
+        Ok(reader.source(&pipeline.name))
     }
 
     /// Makes the audit pipeline `name` announce new recordings to each pipeline that has `announced_by: <name>`.
-    /// `index` is the audit pipeline's index in `statuses`.
+    /// `index` is the audit pipeline's index in `jobs`.
     fn connect_announcer(&mut self, index: usize, name: &str) {
         let mut queues: Vec<Arc<Announcements>> = Vec::new();
-        for (route, announcer) in &mut self.objects {
-            if route.pipeline.announced_by.as_deref() == Some(name) {
+        let status = self.jobs[index].status.clone();
+        for job in &mut self.jobs {
+            if let Sides::Objects(route, announcer) = &mut job.sides
+                && route.pipeline.announced_by.as_deref() == Some(name)
+            {
                 let queue = Arc::default();
                 queues.push(Arc::clone(&queue));
-                *announcer = Some(Announcer { status: self.statuses[index].0.clone(), queue });
+                *announcer = Some(Announcer { status: status.clone(), queue });
             }
         }
         if queues.is_empty() {
             return;
         }
         let announce = Arc::new(move |session: &str| queues.iter().for_each(|queue| queue.announce(session)));
-        match index.checked_sub(self.routes.len()) {
-            Some(index) => self.objects[index].0.announce = announce,
-            None => self.routes[index].announce_to(announce),
+        match &mut self.jobs[index].sides {
+            Sides::Rows(route) => route.announce_to(announce),
+            Sides::Objects(route, _) => route.announce = announce,
         }
     }
 
     /// Returns the status of each pipeline, with its `lag_budget`.
-    pub fn statuses(&self) -> &[(Shared, Duration)] {
-        &self.statuses
+    pub fn statuses(&self) -> Vec<(Shared, Duration)> {
+        self.jobs.iter().map(|job| (job.status.clone(), job.lag_budget)).collect()
     }
 
     /// Returns the names of the source and the destination of each pipeline.
     pub fn sides(&self) -> Vec<[String; 2]> {
-        let sides = |route: &Route| [route.source.place.clone(), route.sink.place.clone()];
-        self.routes.iter().map(sides).chain(self.objects.iter().map(|(route, _)| route.sides())).collect()
+        let sides = |job: &OpenJob| match &job.sides {
+            Sides::Rows(route) => [route.source.place.clone(), route.sink.place.clone()],
+            Sides::Objects(route, _) => route.sides(),
+        };
+        self.jobs.iter().map(sides).collect()
     }
 
     /// Runs the pipelines until all have ended. When the last pipeline that copies rows ends, stops the pipelines that
@@ -135,67 +168,47 @@ impl Pipelines {
     ///
     /// # Errors
     /// The first error that ended a pipeline. It is returned once all pipelines have ended.
-    pub async fn run(mut self, stop: CancellationToken) -> Result<()> {
-        let (objects, has_rows) = (std::mem::take(&mut self.objects), !self.routes.is_empty());
-        let end_objects = CancellationToken::new();
-        let rows = async {
-            let ended = self.run_rows(stop.clone()).await;
-            if !has_rows {
-                stop.cancelled().await;
-            }
-            end_objects.cancel();
-            ended
-        };
-        let mut objects =
-            std::pin::pin!(join_all(objects.into_iter().map(|one| run_objects(one, end_objects.clone()))));
-        let mut rows = std::pin::pin!(rows);
-        let (of_rows, of_objects) = tokio::select! {
-            of_rows = &mut rows => (of_rows, objects.await),
-            of_objects = &mut objects => (if has_rows { rows.await } else { Ok(()) }, of_objects),
-        };
-        of_objects.into_iter().fold(of_rows, Result::and)
-    }
-
-    async fn run_rows(self, stop: CancellationToken) -> Result<()> {
-        let mut running = JoinSet::new();
-        for (index, (route, (status, _))) in self.routes.into_iter().zip(self.statuses).enumerate() {
-            let (config, stop) = (Arc::clone(&self.config), stop.clone());
-            let (stream, local) = (route.stream.as_str().into(), route.local.clone());
-            let work = async move {
-                let ended = Box::pin(whenever_assigned(&config, route, status.clone(), stop)).await;
-                report_end(&local, &status, &ended);
-                (index, ended)
+    pub async fn run(self, stop: CancellationToken) -> Result<()> {
+        // Objects stop last, so that they get the recordings that the last audit events announce.
+        let stop_objects = if self.config.pipelines.is_empty() { stop.clone() } else { CancellationToken::new() };
+        // `rows` has the name of the reader of each task that copies rows.
+        let (mut running, mut rows) = (JoinSet::new(), HashMap::new());
+        for job in self.jobs {
+            let (stop, reader) = match &job.sides {
+                Sides::Rows(route) => (stop.clone(), Some(route.pipeline.reader.clone())),
+                Sides::Objects(..) => (stop_objects.clone(), None),
             };
-            running.spawn(of_pipeline(stream, work));
+            let config = Arc::clone(&self.config);
+            let task = running.spawn(async move { job.run(&config, stop).await }).id();
+            rows.extend(reader.map(|reader| (task, reader)));
         }
-        let mut follows = self.follows;
-        let mut first = Ok(());
-        while let Some(ended) = running.join_next().await {
-            let (index, mut result) = match ended {
-                Ok((index, result)) => (Some(index), result),
-                Err(_) => (None, Err(Error::bug("cannot run a pipeline: its task has panicked"))),
-            };
-            // Stop the reader with its last pipeline. Another machine may take over the stream, and a source may allow
-            // only one reader.
-            let reader = index.and_then(|index| follows[index].take());
-            if let Some(reader) = reader.filter(|reader| !follows.contains(&Some(*reader))) {
-                let stopped = self.readers[reader].stop().await;
-                result = result.and(stopped);
+        let (mut of_rows, mut of_objects) = (Ok(()), Ok(()));
+        while let Some(ended) = running.join_next_with_id().await {
+            let (task, mut result) = ended
+                .unwrap_or_else(|panic| (panic.id(), Err(Error::bug("cannot run a pipeline: its task has panicked"))));
+            let name = rows.remove(&task);
+            // Stop the reader with its last pipeline. Another machine may take over, and a source may allow only one reader.
+            let unused = name.as_ref().filter(|name| rows.values().all(|other| other != *name));
+            if let Some(reader) = unused.and_then(|name| self.readers.get(name)) {
+                result = result.and(reader.stop().await);
+            }
+            if name.is_some() && rows.is_empty() {
+                stop_objects.cancel();
             }
             let Err(error) = result else { continue };
-            if !running.is_empty() {
+            if !running.is_empty() && !stop_objects.is_cancelled() {
                 tracing::error!(%error, "a pipeline has stopped; the others continue");
-            } else if first.is_err() {
-                // Log this error here: the caller gets only the first one.
+            } else if of_rows.is_err() || name.is_none() {
+                // The caller gets only one error.
                 tracing::error!(%error, "a pipeline has stopped");
             }
-            first = first.and(Err(error));
+            if name.is_some() {
+                of_rows = of_rows.and(Err(error));
+            } else {
+                of_objects = of_objects.and(Err(error));
+            }
         }
-        for reader in &self.readers {
-            let stopped = reader.stop().await;
-            first = first.and(stopped);
-        }
-        first
+        of_rows.and(of_objects)
     }
 }
 
@@ -206,17 +219,6 @@ fn report_end(local: &Local, status: &Shared, ended: &Result<()>) {
         local.save_end_reason(error);
     }
     status.update(|status| (status.phase, status.reason) = (Phase::Stopped, error.map(Reason::Failed)));
-}
-
-/// Runs a pipeline that copies objects.
-async fn run_objects((route, announcer): (ObjectRoute, Option<Announcer>), stop: CancellationToken) -> Result<()> {
-    let name = route.pipeline.name.as_str();
-    let ended = of_pipeline(name.into(), objects::run::run(&route, announcer, stop)).await;
-    report_end(&route.local, &route.status, &ended);
-    ended.map_err(|error| {
-        tracing::error!(pipeline = name, %error, "a pipeline has stopped");
-        error.about(name)
-    })
 }
 
 /// Runs a pipeline. If its source is a partition of a Kafka topic, runs it only while the consumer group assigns that
