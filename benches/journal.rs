@@ -116,8 +116,7 @@ impl Supply {
                     let (a, b, c) = (random(), random(), random());
                     let (net, host, seconds) = (b % 256, c % 256, a % 60);
                     bodies.extend_from_slice(format!(
-                        "{{\"kind\":\"node\",\"version\":\"v2\",\"metadata\":{{\"name\":\"{a:08x}-{b:08x}\",\"expires\":\"2026-01-01T00:00:{seconds:02}Z\"}},\
-                         \"spec\":{{\"addr\":\"10.0.{net}.{host}:3022\",\"hostname\":\"host-{c}\",\"labels\":{{\"env\":\"prod\"}}}}}}"
+                        "{{\"kind\":\"node\",\"version\":\"v2\",\"metadata\":{{\"name\":\"{a:08x}-{b:08x}\",\"expires\":\"2026-01-01T00:00:{seconds:02}Z\"}},\"spec\":{{\"addr\":\"10.0.{net}.{host}:3022\",\"hostname\":\"host-{c}\",\"labels\":{{\"env\":\"prod\"}}}}}}"
                     ).as_bytes());
                 }
             }
@@ -374,9 +373,9 @@ fn beside(place: &Path, case: &str, supply: &Supply, encrypted: bool, runtime: &
     let (ours, changes, dd, pattern) = (median(ours), median(changes), median(dd), median(pattern));
     let direct = if direct.is_empty() { "not possible".into() } else { format!("{:.0} MB/s", median(direct)) };
     println!(
-        "PROVE 4.1 journal append, {case}: {ours:.0} MB/s on the disk with {syncs} fsyncs, {changes:.0} MB/s of changes; dd bs=1M \
-         conv=fdatasync {dd:.0} MB/s, with oflag=direct {direct}, the same writes and fsyncs alone {pattern:.0} MB/s; \
-         ratio to dd {:.2}",
+        "PROVE 4.1 journal append, {case}: {ours:.0} MB/s on the disk with {syncs} fsyncs, {changes:.0} MB/s of \
+         changes; dd bs=1M conv=fdatasync {dd:.0} MB/s, with oflag=direct {direct}, the same writes and fsyncs alone \
+         {pattern:.0} MB/s; ratio to dd {:.2}",
         ours.max(changes) / dd
     );
 }

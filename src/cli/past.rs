@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use driftless_core::error::{Error, Result};
 use driftless_engine::status::Shared;
+use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -80,7 +81,7 @@ fn to_json(value: &impl Serialize) -> Result<Value> {
     serde_json::to_value(value).map_err(|_| Error::bug("cannot write a result"))
 }
 
-fn span(first: Option<&String>, last: Option<&String>) -> String {
+fn span(first: Option<&Timestamp>, last: Option<&Timestamp>) -> String {
     match (first, last) {
         (Some(first), Some(last)) => format!("committed from {first} to {last}"),
         _ => "with unknown commit times".to_owned(),
@@ -96,7 +97,7 @@ fn replayed(done: &Replayed, seconds: f64) -> String {
 fn restored(done: &Restored, seconds: f64) -> String {
     let Restored { name, at, snapshot, snapshot_ended, items, changes, place, .. } = done;
     let (items, changes, ended) =
-        (number(*items), number(*changes), snapshot_ended.as_deref().unwrap_or("an unknown time"));
+        (number(*items), number(*changes), snapshot_ended.map_or("an unknown time".into(), |at| at.to_string()));
     format!(
         "{name}: restored the state at {at} ({place}) from snapshot {snapshot} (completed at {ended}): {items} items \
          and {changes} changes, in {seconds:.1} s\n"

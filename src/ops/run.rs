@@ -187,7 +187,8 @@ impl Pipelines {
             let (task, mut result) = ended
                 .unwrap_or_else(|panic| (panic.id(), Err(Error::bug("cannot run a pipeline: its task has panicked"))));
             let name = rows.remove(&task);
-            // Stop the reader with its last pipeline. Another machine may take over, and a source may allow only one reader.
+            // Stop the reader with its last pipeline. Another machine may take over, and a source may allow only one
+            // reader.
             let unused = name.as_ref().filter(|name| rows.values().all(|other| other != *name));
             if let Some(reader) = unused.and_then(|name| self.readers.get(name)) {
                 result = result.and(reader.stop().await);

@@ -99,8 +99,8 @@ pub trait Converter: Send + Sync {
         tables
     }
 
-    /// Returns `changes` under the sink's keys, or `None` if a row has the same key on both sides. The result must depend
-    /// on nothing else, because a commit that is sent again must be the same (invariant 2).
+    /// Returns `changes` under the sink's keys, or `None` if a row has the same key on both sides. The result must
+    /// depend on nothing else, because a commit that is sent again must be the same (invariant 2).
     fn rekey(&self, _changes: &Changes) -> Option<Changes> {
         None
     }

@@ -153,8 +153,8 @@ impl Takeover {
     }
 }
 
-/// Returns the checkpoint of lanes that were reset. Keys may be in other lanes now, so it has no positions, and the next
-/// session resyncs. It keeps what is known of the replica as a whole, such as its source and its generation.
+/// Returns the checkpoint of lanes that were reset. Keys may be in other lanes now, so it has no positions, and the
+/// next session resyncs. It keeps what is known of the replica as a whole, such as its source and its generation.
 fn after_reset(mut frontier: Checkpoint, replaced: bool) -> Checkpoint {
     use CheckpointEntry::{Ended, Range, Replaced, Reset, Scope, Table};
     // A pipeline without positions has written nothing that could be lost.

@@ -43,8 +43,8 @@ pub trait Sink: Send + Sync {
     /// owner can no longer commit. Creates driftless' own tables and the layout's schema if they are missing. On
     /// return, no commit of the previous owner is in flight.
     ///
-    /// [`crate::ledger::Takeover`] decides what the claim changes. If the copied data is gone but the checkpoints remain,
-    /// the sink adds [`crate::model::CheckpointEntry::Replaced`] to the checkpoint of each lane.
+    /// [`crate::ledger::Takeover`] decides what the claim changes. If the copied data is gone but the checkpoints
+    /// remain, the sink adds [`crate::model::CheckpointEntry::Replaced`] to the checkpoint of each lane.
     fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)>;
 
     /// Sends a heartbeat, which shows that a lane's owner is alive while it commits nothing. Has an effect only if

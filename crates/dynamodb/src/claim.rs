@@ -13,7 +13,7 @@ use driftless_core::conditional::{Claimed, StoredStream};
 use driftless_core::control::ControlStore;
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::Takeover;
-use driftless_core::model::{CheckpointEntry, Claim, LaneRecord, PipelineId, Position, Slice};
+use driftless_core::model::{Claim, LaneRecord, PipelineId, Slice};
 use driftless_core::source::Fut;
 
 use crate::change::Change;
@@ -21,11 +21,9 @@ use crate::connect::{Access, is_transient};
 use crate::fault::{Cause, cause, of_cause, of_reason};
 use crate::inspect;
 use crate::ledger::{
-    Own, SLOTS, n, s, {self},
+    Own, n, s, {self},
 };
-use crate::txn::{
-    incomplete, {self},
-};
+use crate::txn::incomplete;
 use crate::writer::DynamoLane;
 
 /// Claims a lane. Returns `None` if another process has changed a record since it was read. `table_id` is the id of the

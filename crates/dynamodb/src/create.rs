@@ -15,7 +15,6 @@ use aws_sdk_dynamodb::types::{
 };
 use driftless_core::backoff::Backoff;
 use driftless_core::error::{Error, Result};
-use tokio::time::Instant;
 
 use crate::connect::Access;
 use crate::describe::{

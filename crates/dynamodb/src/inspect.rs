@@ -6,18 +6,16 @@
 
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::types::{Get, TransactGetItem};
-use driftless_core::backoff::jitter;
 use driftless_core::conditional::{CONFLICTS, Neighbours, StoredStream};
 use driftless_core::error::Result;
 use driftless_core::model::PipelineId;
-use tokio::time::sleep;
 
 use crate::body::Attributes;
 use crate::connect::Access;
 use crate::create;
 use crate::fault::{Cause, cause};
 use crate::ledger::{
-    Lane, Own, SLOTS, Slots, s, {self},
+    Lane, Own, SLOTS, s, {self},
 };
 use crate::txn::incomplete;
 

@@ -31,10 +31,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use aws_sdk_dynamodb::types::AttributeValue;
 use driftless_core::conditional::StoredStream;
-use driftless_core::error::{Error, Result};
-use driftless_core::ledger::{Takeover, slot_of};
+use driftless_core::error::Result;
+use driftless_core::ledger::slot_of;
 use driftless_core::model::document::damaged;
-use driftless_core::model::{Checkpoint, Claim, LaneRecord, Owner, PartitionId, PipelineRecord, Position, Scope};
+use driftless_core::model::{Checkpoint, LaneRecord, PartitionId, PipelineRecord, Position};
 
 use crate::body::Attributes;
 

@@ -19,7 +19,7 @@ use aws_sdk_dynamodb::types::{
 use driftless_core::backoff::Backoff;
 use driftless_core::conditional::{Answer, Lane};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Claim, Commit, LaneRecord, Micros, PartitionId};
+use driftless_core::model::{Checkpoint, Claim, Commit, LaneRecord, PartitionId};
 use driftless_core::timing::wall_clock;
 
 use crate::body::Attributes;

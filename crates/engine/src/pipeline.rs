@@ -6,7 +6,7 @@ use driftless_core::convert::Converter;
 use driftless_core::endpoint::Inspect;
 use driftless_core::error::Result;
 use driftless_core::guard::Guard;
-use driftless_core::model::{Batch, Owner, PipelineId, PipelineRecord, Scope};
+use driftless_core::model::{Batch, Owner, PipelineId, Scope};
 use driftless_core::sink::Sink;
 use driftless_core::source::{Fut, Source};
 use driftless_core::store::Store;
@@ -20,7 +20,6 @@ use crate::diff::tally::Tally;
 use crate::lane::host::Host;
 use crate::lane::runner::unless_stopped;
 use crate::mode::Mode;
-use crate::plan;
 use crate::status::Shared;
 
 /// A request to a running pipeline: compare both sides and write the differences. The pipeline sends the result through

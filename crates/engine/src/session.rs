@@ -83,8 +83,8 @@ pub(crate) async fn run(
     result
 }
 
-/// Pauses after `error` if the source is away, so that the phases can run again under the same claim: an outage of a day
-/// must not raise the epoch every few seconds. Otherwise returns `error`.
+/// Pauses after `error` if the source is away, so that the phases can run again under the same claim: an outage of a
+/// day must not raise the epoch every few seconds. Otherwise returns `error`.
 async fn sit_out(claimed: &mut ClaimedLanes<'_>, error: Error, failures: u32) -> Result<()> {
     let (pipeline, timing) = (claimed.pipeline, claimed.pipeline.settings.timing);
     let has_worked = !claimed.dispatcher.routed().tail().is_empty();

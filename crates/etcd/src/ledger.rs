@@ -14,19 +14,18 @@
 //! the old owner stops committing.
 //!
 //! A reset of the lanes deletes their keys, so a late commit fails its check. It also raises `floor`, because etcd
-//! lets no transaction write a key that it deletes. A lane's positions are spread over a fixed number of keys (slots), by
-//! partition name. So a commit writes few keys, however many partitions there are, and rewrites few unchanged
+//! lets no transaction write a key that it deletes. A lane's positions are spread over a fixed number of keys (slots),
+//! by partition name. So a commit writes few keys, however many partitions there are, and rewrites few unchanged
 //! positions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use driftless_core::conditional::StoredStream;
 use driftless_core::error::{Error, Result};
-use driftless_core::ledger::{Takeover, slot_of};
+use driftless_core::ledger::slot_of;
 use driftless_core::model::document::damaged;
-use driftless_core::model::{Checkpoint, Claim, LaneRecord, Owner, PartitionId, PipelineId, PipelineRecord, Scope};
+use driftless_core::model::{Checkpoint, LaneRecord, PartitionId, PipelineId, PipelineRecord};
 use etcd_client::proto::PbKeyValue;
-use serde::{Deserialize, Serialize};
 
 use crate::layout::OURS;
 

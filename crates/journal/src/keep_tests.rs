@@ -1,7 +1,7 @@
 //! Tests how long retention keeps segments, and what can make it keep them longer.
 
 use driftless_core::error::Fault;
-use driftless_core::model::Batch;
+use driftless_core::model::{Batch, commit_time};
 
 use crate::faulty::Faulty;
 use crate::format::segment_name;
@@ -201,8 +201,8 @@ fn segment_list_needs_no_key() {
     let faulty = Faulty::default();
     simple(&faulty, 6, options(500, Some(7)));
     let all = list(&disk(&faulty)).unwrap();
-    assert_eq!(all.first().map(|segment| (segment.first, segment.earliest)), Some((1, 1000)));
-    assert_eq!(all.last().map(|segment| (segment.last, segment.latest)), Some((6, 1005)));
+    assert_eq!(all.first().map(|segment| (segment.first, segment.earliest)), Some((1, commit_time(1000))));
+    assert_eq!(all.last().map(|segment| (segment.last, segment.latest)), Some((6, commit_time(1005))));
     assert!(all.windows(2).all(|pair| pair[0].last + 1 == pair[1].first));
     for segment in &all {
         assert_eq!((segment.lineage.as_str(), segment.key, &segment.damage), (LINEAGE, Some(key(7).id()), &None));

@@ -11,8 +11,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{
-    Checkpoint, CheckpointEntry, LaneRecord, Micros, Owner, PartitionId, PipelineId, PipelineRecord, Position, Scope,
-    Table, WalkId, document,
+    Checkpoint, CheckpointEntry, LaneRecord, Micros, PartitionId, PipelineId, PipelineRecord, Position, Table, WalkId,
+    document,
 };
 use serde::{Deserialize, Serialize};
 

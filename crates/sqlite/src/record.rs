@@ -8,7 +8,7 @@ use driftless_core::ledger::{
     CommitState, Takeover, {self},
 };
 use driftless_core::model::{
-    Checkpoint, CheckpointEntry, Claim, LaneRecord, Owner, PartitionId, PipelineId, PipelineRecord, Position, Scope,
+    Checkpoint, CheckpointEntry, Claim, LaneRecord, PartitionId, PipelineId, PipelineRecord, Position,
 };
 use rusqlite::{Connection, OptionalExtension, Params, params};
 

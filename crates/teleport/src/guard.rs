@@ -208,8 +208,8 @@ impl ClusterGuard {
         Err(Error::new(
             Fault::Live,
             format!(
-                "cannot write to the destination of {stream}: it was promoted at {at:.0}, so your cluster now runs on it, \
-                 and driftless writes nothing there; to copy the cluster back, use the configuration that \
+                "cannot write to the destination of {stream}: it was promoted at {at:.0}, so your cluster now runs on \
+                 it, and driftless writes nothing there; to copy the cluster back, use the configuration that \
                  `driftless reverse` prints"
             ),
         ))

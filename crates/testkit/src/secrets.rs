@@ -79,7 +79,9 @@ pub fn hear_the_library() {
     if let Some(kept) = scale::kept_logs() {
         let path = kept.join(format!("driftless-library-{}.log", std::process::id()));
         let file = appended(&path);
-        driftless_core::telemetry::start_logs(3, driftless_core::telemetry::Format::Text, false, Mutex::new(file));
+        let logs = tracing_subscriber::fmt().with_env_filter("warn,driftless=trace").with_ansi(false);
+        // An earlier test of this process may have done the same.
+        drop(logs.with_writer(Mutex::new(file)).try_init());
     }
 }
 

@@ -24,7 +24,7 @@ pub use self::settings::{Manage, PipelineOptions, Settings, Side, SourceTraits, 
 pub use self::topic::{TopicReader, TopicWriter};
 use crate::control::{ControlRecord, ControlStore};
 use crate::error::Result;
-use crate::model::{PipelineId, Promotion, Table};
+use crate::model::{Promotion, Table};
 use crate::sink::Sink;
 use crate::source::Source;
 use crate::store::Store;

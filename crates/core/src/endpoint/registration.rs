@@ -25,8 +25,8 @@ pub struct Registration {
     pub aliases: &'static [&'static str],
     /// Reads the settings of one side from its keys in the configuration.
     pub read: ReadSettings,
-    /// Creates the codec, which reads and writes a cluster's items as this backend stores them. The argument is the size
-    /// of the largest item that the destination takes.
+    /// Creates the codec, which reads and writes a cluster's items as this backend stores them. The argument is the
+    /// size of the largest item that the destination takes.
     pub codec: fn(&Largest) -> Result<Arc<dyn Codec>>,
     /// Creates the converter for `layout: raw`; `None` if this backend does not support that layout.
     pub raw: Option<RawConverter>,

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 pub struct Promotion {
     /// When the destination was promoted. If that has ended, the time of the latest promotion that is known.
     pub at: Timestamp,
-    /// The id of the promoted cluster. Data without one gets a random id at its first promotion, and its replicas inherit
-    /// that id. `None` if it is unknown.
+    /// The id of the promoted cluster. Data without one gets a random id at its first promotion, and its replicas
+    /// inherit that id. `None` if it is unknown.
     pub cluster: Option<String>,
     /// Whether a cluster may be using the destination.
     #[serde(flatten)]

@@ -8,7 +8,6 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use crate::error::{Error, Result};
-use crate::model::Layout;
 use crate::timing::Timing;
 use crate::yaml::expand::{self, Environment};
 use crate::yaml::secret::Secret;

@@ -14,9 +14,7 @@ use std::time::Duration;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Batch, Checkpoint, Position};
 use driftless_core::pool::Pool;
-use driftless_core::telemetry::{
-    names, {self},
-};
+use driftless_core::telemetry::names;
 use futures_util::future::BoxFuture;
 use metrics::gauge;
 use tokio::sync::{mpsc, oneshot};

@@ -3,7 +3,7 @@
 //! Invariant: this file has no rules of its own. Each refusal comes from the same function that a session calls.
 
 use driftless_core::error::Result;
-use driftless_core::model::{Checkpoint, Claim, Finding, PipelineRecord, Scope};
+use driftless_core::model::{Checkpoint, Claim, Finding, PipelineRecord};
 
 use crate::pipeline::Pipeline;
 use crate::plan::{self, Plan};

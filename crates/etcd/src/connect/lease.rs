@@ -10,10 +10,10 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use driftless_core::backoff::Backoff;
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Fault, Result};
 use driftless_core::model::Micros;
 use driftless_core::timing::wall_clock;
 use etcd_client::LeaseTimeToLiveOptions;
@@ -21,7 +21,7 @@ use futures_util::stream::{
     StreamExt as _, TryStreamExt as _, {self},
 };
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::connect::Cluster;
 

@@ -14,7 +14,7 @@ use driftless_core::control::ControlStore;
 use driftless_core::convert::Largest;
 use driftless_core::error::Result;
 use driftless_core::ledger::Takeover;
-use driftless_core::model::{Checkpoint, Claim, Layout, PipelineId, PipelineRecord, Table, document};
+use driftless_core::model::{Claim, Layout, PipelineId, PipelineRecord, Table, document};
 use driftless_core::sink::Limits;
 use driftless_core::source::Fut;
 use etcd_client::{Compare, CompareOp, DeleteOptions, GetOptions, Txn, TxnOp};

@@ -18,9 +18,7 @@ use driftless_core::model::{Batch, Micros, Op, PartitionId, Position, Steps, Tab
 use driftless_core::pool::Pool;
 use driftless_core::source::Fut;
 use driftless_core::tail::TaskTail;
-use driftless_core::telemetry::{
-    names, {self},
-};
+use driftless_core::telemetry::names;
 use driftless_core::timing::{Timing, wall_clock};
 use etcd_client::proto::{PbEvent, PbKeyValue, PbWatchResponse};
 use futures_util::FutureExt as _;
@@ -36,9 +34,7 @@ use super::refresh::{Refresh, Rows};
 use super::shared::Shared;
 use super::tail::reopen;
 use super::{ATTEMPT, poll};
-use crate::connect::lease::{
-    LeaseEnd, {self},
-};
+use crate::connect::lease::LeaseEnd;
 use crate::position;
 use crate::read::Reader;
 

@@ -18,9 +18,7 @@ use tokio::time::Instant;
 
 use super::due::LeaseSchedule;
 use super::poll;
-use crate::connect::lease::{
-    LeaseEnd, LeaseInfo, {self},
-};
+use crate::connect::lease::{LeaseEnd, LeaseInfo};
 use crate::read::Reader;
 
 /// LIMIT: the most leases that one read polls. The setting `lease_budget` limits the rate of these requests.

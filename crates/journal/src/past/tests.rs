@@ -157,7 +157,7 @@ fn internal_tables_have_no_time_and_are_not_listed() {
     append(&writer, &batch);
     write(&writer, 1, &[(9, 1)], 1);
     let end = find(&faulty, &Bound::Time(6));
-    assert_eq!((&end.at, end.latest), (&at(spot(1)), 5));
+    assert_eq!((&end.at, end.latest), (&at(spot(1)), driftless_core::model::commit_time(5)));
     let found = survey(&span(&faulty, at(spot(0)), end.at)).unwrap();
     assert_eq!((found.changes, found.tables), (2, vec![Arc::default()]));
 }

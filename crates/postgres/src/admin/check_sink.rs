@@ -184,7 +184,8 @@ pub async fn rights(client: &Client, options: &Options, facts: &Facts) -> Result
             findings.push(Finding::error(
                 format!("table {table}: the role may not write it"),
                 format!(
-                    "grant usage on schema {} to {role}; grant select, insert, update, delete, truncate on {table} to {role}",
+                    "grant usage on schema {} to {role}; grant select, insert, update, delete, truncate on {table} to \
+                     {role}",
                     quoted(&table.schema)
                 ),
             ));

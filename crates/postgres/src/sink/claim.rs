@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::{Takeover, refuse_neighbours};
-use driftless_core::model::{Checkpoint, Claim, LaneRecord, Layout, PipelineRecord};
+use driftless_core::model::{Claim, LaneRecord, Layout, PipelineRecord};
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
@@ -24,7 +24,7 @@ use crate::conn::translate;
 use crate::writer::destination::Destination;
 use crate::writer::fence::{HOLD, end_sessions};
 use crate::writer::lane::Lane;
-use crate::writer::session::{Session, unsigned};
+use crate::writer::session::Session;
 
 /// Takes the lock that serializes the claims of stream `$1`. If `$1` is empty, takes the lock for creating driftless'
 /// own tables.
@@ -176,9 +176,9 @@ async fn record_claim(client: &Client, claim: &Claim, takeover: &Takeover) -> Re
     }
     client.execute(heartbeat::INSERT, &[&stream, &lane, &epoch]).await?;
     let text = format!(
-        "insert into driftless.lane (stream, lane, epoch, backend_pid) values ($1::text, $2::int, $3, pg_backend_pid()) \
-         on conflict (stream, lane) do update set epoch = $3, backend_pid = pg_backend_pid(), refreshed = now() \
-         returning {HOLD}"
+        "insert into driftless.lane (stream, lane, epoch, backend_pid) values ($1::text, $2::int, $3, \
+         pg_backend_pid()) on conflict (stream, lane) do update set epoch = $3, backend_pid = pg_backend_pid(), \
+         refreshed = now() returning {HOLD}"
     );
     client.execute(&text, &[&stream, &lane, &epoch]).await?;
     if takeover.creates {

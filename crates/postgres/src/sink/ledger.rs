@@ -9,8 +9,8 @@
 //! | `made_table` | table that driftless created | whether its keys and indexes are built |
 //! | `beat` | lane and epoch | heartbeats of the owner while no commit lands, see [`super::heartbeat`] |
 
-use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, LaneRecord, Owner, PartitionId, PipelineId, PipelineRecord, Scope};
+use driftless_core::error::Result;
+use driftless_core::model::{LaneRecord, PartitionId, PipelineId, PipelineRecord};
 use tokio_postgres::Client;
 
 use crate::conn::translate;

@@ -13,7 +13,8 @@ use crate::writer::locks;
 use crate::writer::session::Session;
 use crate::writer::target::Target;
 
-/// Finds the problems that driftless can detect before it copies the first row: see [`driftless_core::sink::Sink::preflight`].
+/// Finds the problems that driftless can detect before it copies the first row: see
+/// [`driftless_core::sink::Sink::preflight`].
 pub async fn preflight(
     destination: &Destination,
     claim: &Claim,

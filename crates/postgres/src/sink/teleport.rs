@@ -3,7 +3,7 @@
 //! Invariant: an existing `kv` is checked and never altered.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{CheckpointEntry, Layout, Position};
+use driftless_core::model::{CheckpointEntry, Position};
 
 use crate::conn::translate;
 use crate::writer::session::Session;

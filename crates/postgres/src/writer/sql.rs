@@ -155,8 +155,8 @@ pub fn conflicts(
     let mut joined: Vec<String> = elements.iter().enumerate().map(other).collect();
     joined.extend(within.map(|within| format!("({within})")));
     format!(
-        "select driftless_ord{} from (select driftless_ord, {own} from (select s.ord as driftless_ord, {values} from {}) r{}) n \
-         join {table} t on {}",
+        "select driftless_ord{} from (select driftless_ord, {own} from (select s.ord as driftless_ord, {values} from \
+         {}) r{}) n join {table} t on {}",
         select_list(columns),
         feed.relation(true),
         within.map(|within| format!(" where {within}")).unwrap_or_default(),
@@ -229,8 +229,8 @@ mod tests {
         let constants = [("\"w\"".to_owned(), "'5'::integer".to_owned())];
         assert_eq!(
             upsert("x", &Feed { constants: &constants, ..feed(None) }, &[0], false, false),
-            "insert into x as t (\"k\", \"v\", \"w\") select s.c0, s.c1::jsonb, '5'::integer \
-             from unnest($1::bigint[], $2::text[]) as s(c0, c1) on conflict (\"k\") do update set \"v\" = excluded.\"v\""
+            "insert into x as t (\"k\", \"v\", \"w\") select s.c0, s.c1::jsonb, '5'::integer from unnest($1::bigint[], \
+             $2::text[]) as s(c0, c1) on conflict (\"k\") do update set \"v\" = excluded.\"v\""
         );
     }
 
