@@ -36,7 +36,7 @@ use driftless_engine::clock::RealClock;
 use driftless_engine::lane::host::ThreadHost;
 use driftless_engine::mode::Mode;
 use driftless_engine::pipeline::{Pipeline, Settings};
-use driftless_engine::status::Shared;
+use driftless_engine::status::StatusHandle;
 use driftless_journal::past::{EmptyStore, Past, Span, Speed};
 use driftless_journal::relay::{Ack, Relay, RelaySettings};
 use driftless_journal::{Disk, DiskFile, Eviction, Folder, KEY, Key, Keys, Options, Retention};
@@ -152,7 +152,7 @@ impl Source for Supply {
         Box::pin(async { Ok(Self::checkpoint(self.end())) })
     }
 
-    fn pin(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async { Ok(Self::checkpoint(Position::Start)) })
     }
 
@@ -195,7 +195,7 @@ impl SupplyTail {
                 count_up(&mut self.key);
             }
             self.given += TRANSACTION;
-            batch.mark(place(self.given));
+            batch.resume_at(place(self.given));
         }
     }
 }
@@ -472,7 +472,7 @@ async fn engine(span: Span, total: u64) -> Duration {
     let converter: Arc<dyn Converter> = Arc::from(memory::converter());
     let pipeline = Pipeline {
         settings: Settings {
-            stream: PipelineId::new("bench"),
+            id: PipelineId::new("bench"),
             owner: Owner("bench".into()),
             scope: Scope { layout: "memory".into(), extent: String::new(), lanes: 1, history: None },
             memory: 256 * MIB,
@@ -492,7 +492,7 @@ async fn engine(span: Span, total: u64) -> Duration {
         replaced: None,
         clock: Arc::new(RealClock::default()),
         host: Arc::new(ThreadHost::new(tokio::runtime::Handle::current())),
-        status: Shared::new("bench"),
+        status: StatusHandle::new("bench"),
         stop: stop.clone(),
     };
     let (_ask, mut repairs) = tokio::sync::mpsc::channel(1);

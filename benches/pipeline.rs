@@ -17,7 +17,7 @@ use driftless_engine::clock::RealClock;
 use driftless_engine::lane::host::ThreadHost;
 use driftless_engine::mode::Mode;
 use driftless_engine::pipeline::{Pipeline, Settings};
-use driftless_engine::status::Shared;
+use driftless_engine::status::StatusHandle;
 use driftless_testkit::memory;
 use driftless_testkit::memory::bench::{BenchSink, BenchSource, SinkMode};
 use tokio_util::sync::CancellationToken;
@@ -66,11 +66,11 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
     let source_head = Arc::clone(&source);
     let sink = BenchSink::new(mode, limits);
     let stop = CancellationToken::new();
-    let status = Shared::new("bench");
+    let status = StatusHandle::new("bench");
     let converter: Arc<dyn Converter> = Arc::from(memory::converter());
     let pipeline = Pipeline {
         settings: Settings {
-            stream: PipelineId::new("bench"),
+            id: PipelineId::new("bench"),
             owner: Owner("bench".into()),
             scope: Scope { layout: "memory".into(), extent: String::new(), lanes, history: None },
             memory: 64 << 20,

@@ -8,7 +8,7 @@ rule_files: [rules.yaml]
 evaluation_interval: 1m
 
 tests:
-  - name: no alert fires for a healthy copy with a standby, in spite of a short delay, a failed scrape and a restart
+  - name: no alert fires for a healthy copy with a passive process, in spite of a short delay, a failed scrape and a restart
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99 0 1x49 0 0 1x99' }
@@ -20,14 +20,14 @@ tests:
       - { series: 'driftless_consistent{job="driftless",instance="b",pipeline="s"}', values: '0x249' }
       - { series: 'driftless_lag_seconds{job="driftless",instance="a",pipeline="s"}', values: '0x49 90 0x199' }
       - { series: 'driftless_lag_seconds{job="driftless",instance="b",pipeline="s"}', values: '0x249' }
-      - { series: 'driftless_state{job="driftless",instance="a",pipeline="s",state="standby"}', values: '0x249' }
-      - { series: 'driftless_state{job="driftless",instance="b",pipeline="s",state="standby"}', values: '1x249' }
+      - { series: 'driftless_state{job="driftless",instance="a",pipeline="s",state="passive"}', values: '0x249' }
+      - { series: 'driftless_state{job="driftless",instance="b",pipeline="s",state="passive"}', values: '1x249' }
       - { series: 'driftless_epoch{job="driftless",instance="a",pipeline="s"}', values: '1x149 stale stale 2x98' }
     promql_expr_test:
       - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1d]))
         eval_time: 240m
 
-  - name: CopyBehind fires when the destination or the source is away, and not during an initial snapshot
+  - name: ReplicaBehind fires when the destination or the source is away, and not during an initial snapshot
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
@@ -47,15 +47,15 @@ tests:
       - expr: count by (alertname, pipeline) (count_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 99m
         exp_samples:
-          - { labels: '{alertname="CopyBehind", pipeline="away"}', value: 1 }
-          - { labels: '{alertname="CopyBehind", pipeline="silent"}', value: 1 }
+          - { labels: '{alertname="ReplicaBehind", pipeline="away"}', value: 1 }
+          - { labels: '{alertname="ReplicaBehind", pipeline="silent"}', value: 1 }
 
-  - name: CopyIncomplete fires for a pipeline that stopped, has no answer from its source, or copies nothing any more
+  - name: ReplicaIncomplete fires for a pipeline that stopped, has no answer from its source, or copies nothing any more
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
       - { series: 'driftless_ready{job="driftless",instance="a",pipeline="stopped"}', values: '1x9 0x89' }
-      - { series: 'driftless_state{job="driftless",instance="a",pipeline="stopped",state="standby"}', values: '0x99' }
+      - { series: 'driftless_state{job="driftless",instance="a",pipeline="stopped",state="passive"}', values: '0x99' }
       - { series: 'driftless_ready{job="driftless",instance="a",pipeline="unknown"}', values: '1x9 0x9 stale 0x79' }
       - { series: 'driftless_consistent{job="driftless",instance="a",pipeline="unknown"}', values: '1x9 0x9 stale 0x79' }
       - { series: 'driftless_lag_seconds{job="driftless",instance="a",pipeline="unknown"}', values: '0x9 NaN+0x89' }
@@ -64,23 +64,23 @@ tests:
       - { series: 'driftless_lag_seconds{job="driftless",instance="a",pipeline="stuck"}', values: '0x99' }
       - { series: 'driftless_walk_rows{job="driftless",instance="a",pipeline="stuck"}', values: '0+1000x49 50000x49' }
       - { series: 'driftless_ready{job="driftless",instance="a",pipeline="standby"}', values: '0x99' }
-      - { series: 'driftless_state{job="driftless",instance="a",pipeline="standby",state="standby"}', values: '1x99' }
+      - { series: 'driftless_state{job="driftless",instance="a",pipeline="standby",state="passive"}', values: '1x99' }
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 13m
       - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing"})
         eval_time: 15m
         exp_samples:
-          - { labels: '{alertname="CopyIncomplete", pipeline="stopped"}', value: 1 }
-          - { labels: '{alertname="CopyIncomplete", pipeline="unknown"}', value: 1 }
+          - { labels: '{alertname="ReplicaIncomplete", pipeline="stopped"}', value: 1 }
+          - { labels: '{alertname="ReplicaIncomplete", pipeline="unknown"}', value: 1 }
       - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing"})
         eval_time: 60m
         exp_samples:
-          - { labels: '{alertname="CopyIncomplete", pipeline="stopped"}', value: 1 }
-          - { labels: '{alertname="CopyIncomplete", pipeline="unknown"}', value: 1 }
-          - { labels: '{alertname="CopyIncomplete", pipeline="stuck"}', value: 1 }
+          - { labels: '{alertname="ReplicaIncomplete", pipeline="stopped"}', value: 1 }
+          - { labels: '{alertname="ReplicaIncomplete", pipeline="unknown"}', value: 1 }
+          - { labels: '{alertname="ReplicaIncomplete", pipeline="stuck"}', value: 1 }
 
-  - name: CopyNotReady fires for a replica that is a little late, and for one that lacks tables or leases
+  - name: ReplicaNotReady fires for a replica that is a little late, and for one that lacks tables or leases
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
@@ -97,11 +97,11 @@ tests:
       - expr: count by (alertname, pipeline) (count_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 60m
         exp_samples:
-          - { labels: '{alertname="CopyNotReady", pipeline="late"}', value: 1 }
-          - { labels: '{alertname="CopyNotReady", pipeline="tables"}', value: 1 }
-          - { labels: '{alertname="CopyNotReady", pipeline="leases"}', value: 1 }
+          - { labels: '{alertname="ReplicaNotReady", pipeline="late"}', value: 1 }
+          - { labels: '{alertname="ReplicaNotReady", pipeline="tables"}', value: 1 }
+          - { labels: '{alertname="ReplicaNotReady", pipeline="leases"}', value: 1 }
 
-  - name: CopyNotFollowed fires for a process that ended or keeps crashing
+  - name: ReplicaNotFollowed fires for a process that ended or keeps crashing
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="dead"}', values: '1x9 0x89' }
@@ -114,21 +114,21 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 16m
         exp_samples:
-          - { labels: '{alertname="CopyNotFollowed", instance="dead"}', value: 1 }
-          - { labels: '{alertname="CopyNotFollowed", instance="crashing"}', value: 1 }
+          - { labels: '{alertname="ReplicaNotFollowed", instance="dead"}', value: 1 }
+          - { labels: '{alertname="ReplicaNotFollowed", instance="crashing"}', value: 1 }
 
-  - name: DriftlessDown fires alone if a standby has taken over, or if the standby itself ended
+  - name: DriftlessDown fires alone if a passive process has taken over, or if the passive process itself ended
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="owner"}', values: '1x9 0x189' }
       - { series: 'driftless_ready{job="driftless",instance="owner",pipeline="s"}', values: '1x9 stale' }
-      - { series: 'driftless_state{job="driftless",instance="owner",pipeline="s",state="standby"}', values: '0x9 stale' }
+      - { series: 'driftless_state{job="driftless",instance="owner",pipeline="s",state="passive"}', values: '0x9 stale' }
       - { series: 'up{job="driftless",instance="heir"}', values: '1x199' }
       - { series: 'driftless_ready{job="driftless",instance="heir",pipeline="s"}', values: '0x10 1x188' }
-      - { series: 'driftless_state{job="driftless",instance="heir",pipeline="s",state="standby"}', values: '1x10 0x188' }
+      - { series: 'driftless_state{job="driftless",instance="heir",pipeline="s",state="passive"}', values: '1x10 0x188' }
       - { series: 'up{job="driftless",instance="standby"}', values: '1x9 0x189' }
       - { series: 'driftless_ready{job="driftless",instance="standby",pipeline="t"}', values: '0x9 stale' }
-      - series: 'driftless_state{job="driftless",instance="standby",pipeline="t",state="standby"}'
+      - series: 'driftless_state{job="driftless",instance="standby",pipeline="t",state="passive"}'
         values: '1x9 stale'
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
@@ -178,7 +178,7 @@ tests:
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 12m
-      - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing",alertname!="CopyBehind"})
+      - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing",alertname!="ReplicaBehind"})
         eval_time: 35m
         exp_samples:
           - { labels: '{alertname="GapAhead", pipeline="slot"}', value: 1 }
@@ -199,7 +199,7 @@ tests:
         eval_time: 60m
         exp_samples: [{ labels: '{alertname="SourceKeepsWal", pipeline="much"}', value: 1 }]
 
-  - name: CopyHadGap fires, also for a gap before the first scrape, and not for a restart
+  - name: ReplicaHadGap fires, also for a gap before the first scrape, and not for a restart
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
@@ -212,8 +212,8 @@ tests:
       - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing"})
         eval_time: 55m
         exp_samples:
-          - { labels: '{alertname="CopyHadGap", pipeline="gap"}', value: 1 }
-          - { labels: '{alertname="CopyHadGap", pipeline="at-start"}', value: 1 }
+          - { labels: '{alertname="ReplicaHadGap", pipeline="gap"}', value: 1 }
+          - { labels: '{alertname="ReplicaHadGap", pipeline="at-start"}', value: 1 }
 
   - name: ItemsTooLarge fires for the first such item and for later ones, and not for what a filter leaves out
     interval: 1m

@@ -3,7 +3,7 @@
 #
 # Three terms appear in several rules:
 #   [2m] and longer ranges              keep an alert going when a scrape fails
-#   driftless_state{state="standby"}    leaves out a standby, which is never ready
+#   driftless_state{state="passive"}    leaves out a passive process, which is never ready
 #   increase(driftless_walk_rows[5m])   is above 0 while an initial snapshot or a resync makes progress, which may take hours
 
 groups:
@@ -11,7 +11,7 @@ groups:
     rules:
       # A replica that is not ready for long is in one of the first three alerts. To allow more or less than 60 seconds,
       # change all of them.
-      - alert: CopyBehind
+      - alert: ReplicaBehind
         expr: >
           last_over_time(driftless_lag_seconds[2m]) > 60
           unless increase(driftless_walk_rows[5m]) > 0
@@ -26,13 +26,13 @@ groups:
 
       # A pipeline that has never reached both sides has no `driftless_consistent`. An unknown lag is NaN, which is not
       # above 60.
-      - alert: CopyIncomplete
+      - alert: ReplicaIncomplete
         expr: >
           max_over_time(driftless_ready[2m]) == 0
           unless driftless_consistent == 1
           unless driftless_lag_seconds > 60
           unless increase(driftless_walk_rows[5m]) > 0
-          unless ignoring (state) driftless_state{state="standby"} == 1
+          unless ignoring (state) driftless_state{state="passive"} == 1
         for: 3m
         labels: { severity: page }
         annotations:
@@ -42,7 +42,7 @@ groups:
             {{ $labels.instance }}, which names the reason.
           document: docs/troubleshooting.md
 
-      - alert: CopyNotReady
+      - alert: ReplicaNotReady
         expr: >
           max_over_time(driftless_ready[5m]) == 0 and driftless_consistent == 1 and driftless_lag_seconds <= 60
           or driftless_unreplicated_tables > 0
@@ -56,22 +56,22 @@ groups:
             `driftless check`, which say what to change.
           document: docs/monitoring.md#health-checks
 
-      # Looks for pipelines whose process does not answer. Leaves out those of a standby, and those that a standby has
+      # Looks for pipelines whose process does not answer. Leaves out those of a passive process, and those that a passive process has
       # taken over.
-      - alert: CopyNotFollowed
+      - alert: ReplicaNotFollowed
         expr: >
           last_over_time(driftless_ready[1d])
           and on (job, instance) avg_over_time(up{job="driftless"}[5m]) < 0.5
-          unless ignoring (state) last_over_time(driftless_state{state="standby"}[1d]) == 1
+          unless ignoring (state) last_over_time(driftless_state{state="passive"}[1d]) == 1
           unless on (job, pipeline) (
-            max_over_time(driftless_state{state="standby"}[1d]) == 1 and driftless_state{state="standby"} == 0
+            max_over_time(driftless_state{state="passive"}[1d]) == 1 and driftless_state{state="passive"} == 0
           )
         for: 2m
         labels: { severity: page }
         annotations:
           summary: No process keeps replica {{ $labels.pipeline }} up to date
           description: >-
-            driftless on {{ $labels.instance }} does not answer, and no standby has taken over. Start it, unless you
+            driftless on {{ $labels.instance }} does not answer, and no passive process has taken over. Start it, unless you
             have promoted the replica; if it ends again, the last line of its log says why.
           document: docs/troubleshooting.md#exit-codes
 
@@ -93,7 +93,7 @@ groups:
         annotations:
           summary: driftless on {{ $labels.instance }} does not answer
           description: >-
-            Even if another process keeps the replica up to date, no standby is left for the next failure. Start driftless
+            Even if another process keeps the replica up to date, no passive process is left for the next failure. Start driftless
             again.
           document: docs/troubleshooting.md#exit-codes
 
@@ -128,7 +128,7 @@ groups:
 
       # A gap often opens when a process starts, before the first scrape. The counter then begins at 1, which is no
       # increase, but the last line finds it. Twelve hours keep the alert until morning.
-      - alert: CopyHadGap
+      - alert: ReplicaHadGap
         expr: >
           increase(driftless_gaps_total[12h]) > 0
           or (driftless_gaps_total > 0 unless driftless_gaps_total offset 10m)

@@ -42,7 +42,7 @@ impl Source for Log {
     }
 
     /// This log forgets nothing, so any head will do.
-    fn pin(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
         self.head()
     }
 
@@ -74,7 +74,7 @@ impl Tail for LogTail {
                 let op = if body.is_some() { Op::Put } else { Op::Delete };
                 batch.push(op, false, table, key, body.as_deref().unwrap_or_default(), 0);
                 self.next += 1;
-                batch.mark(position(self.next));
+                batch.resume_at(position(self.next));
                 if batch.bytes() >= self.pool.batch_bytes() {
                     break;
                 }

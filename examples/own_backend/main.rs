@@ -106,7 +106,7 @@ mod tests {
             control: None,
             sink_store: Arc::<Map>::clone(&sink),
             sink,
-            stream: stream(),
+            pipeline: stream(),
             write: Box::new(write),
             held: <[u8]>::to_vec,
             guard: Box::new(()),

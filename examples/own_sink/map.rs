@@ -37,12 +37,12 @@ impl Data {
 
     /// The ledger decides who may claim a lane. A sink only stores its decision.
     fn claim(&mut self, claim: &Claim) -> Result<LaneRecord> {
-        let known = self.records.get(&claim.stream);
+        let known = self.records.get(&claim.pipeline);
         if known.is_none() {
             ledger::refuse_neighbours(claim, "the map", self.records.keys().map(PipelineId::as_str))?;
         }
         let Takeover { record, lane, .. } = Takeover::of(claim, "", known, false)?;
-        self.records.insert(claim.stream.clone(), record);
+        self.records.insert(claim.pipeline.clone(), record);
         Ok(lane)
     }
 }
@@ -62,8 +62,8 @@ impl Sink for Map {
         Limits { changes: 10_000, bytes: 4 << 20, stage: false, in_flight: 1 }
     }
 
-    fn inspect<'a>(&'a self, stream: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
-        Box::pin(async { Ok(self.0.lock().records.get(stream).cloned()) })
+    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
+        Box::pin(async { Ok(self.0.lock().records.get(pipeline).cloned()) })
     }
 
     fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
@@ -74,13 +74,13 @@ impl Sink for Map {
         })
     }
 
-    fn forget<'a>(&'a self, stream: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
+    fn forget<'a>(&'a self, pipeline: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
         Box::pin(async {
             let mut data = self.0.lock();
-            if let Some(now) = data.records.get(stream) {
-                ledger::refuse_if_claimed(stream, seen, now)?;
+            if let Some(now) = data.records.get(pipeline) {
+                ledger::refuse_if_claimed(pipeline, seen, now)?;
             }
-            data.records.remove(stream);
+            data.records.remove(pipeline);
             Ok(())
         })
     }
@@ -96,7 +96,7 @@ struct MapWriter {
 impl MapWriter {
     fn apply(&self, commit: &Commit) -> Result<()> {
         let mut data = self.map.0.lock();
-        let record = data.records.get_mut(&self.claim.stream);
+        let record = data.records.get_mut(&self.claim.pipeline);
         let lane = record.and_then(|record| record.lanes.get_mut(usize::from(self.claim.lane)));
         let lane =
             lane.filter(|lane| lane.epoch == self.epoch).ok_or_else(|| Error::fenced("the lane has another owner"))?;
@@ -158,7 +158,7 @@ impl Store for Map {
                 break;
             }
         }
-        page.mark(end);
+        page.resume_at(end);
         Box::pin(ready(Ok(page)))
     }
 

@@ -14,7 +14,7 @@ const EXAMPLES: &str = "Examples:
   driftless run    -c clone.yaml            copy, then follow every change until stopped
   driftless status -c clone.yaml --watch    show the state and the lag of the replica
   driftless verify -c clone.yaml --repair   compare both sides, and correct the replica
-  driftless promote -c clone.yaml           make the replica the live store of its cluster
+  driftless promote -c clone.yaml           make the replica the live backend of its cluster
   driftless restore -c back.yaml --at 2026-04-01T12:10:30Z   write the state at that time into an empty destination
 
 A configuration of `teleport backend clone` works unchanged:
@@ -156,7 +156,7 @@ With --json the last line is {\"event\":\"done\",\"name\":…,\"at\":…,\"items
     Verify(Verify),
     /// Show the state and the lag of each pipeline
     Status(Status),
-    /// Fail over: make the replica the live store of its cluster, after an outage or for a planned move
+    /// Fail over: make the replica the live backend of its cluster, after an outage or for a planned move
     #[command(after_help = "\
 Refuses a replica on which no auth server can start. If the source answers, first copies the last changes and compares \
 both sides. If the source does not answer, says how many seconds of changes may be missing, and asks you to confirm. \
@@ -175,12 +175,12 @@ Exit codes: 0 promoted (now or earlier), 1 not possible now, 2 refused: a person
     Drill(Drill),
     /// Exit with 0 only if the replica was promoted, so an auth server may start; use it in an init container
     Gate(Gate),
-    /// Print the configuration that copies a promoted store back into the old one
+    /// Print the configuration that copies a promoted backend back into the old one
     #[command(after_help = "\
-Use it after `promote`. Swaps `src` and `dst`. With the result, `run` makes the old store an exact copy. Before it \
+Use it after `promote`. Swaps `src` and `dst`. With the result, `run` makes the old backend an exact copy. Before it \
 replaces or removes items there, it saves them in `replaced.jsonl`, without credentials.")]
     Reverse(Target),
-    /// Give up a pipeline: remove its checkpoints, replication slot and journal; the copied data stays
+    /// Remove a pipeline: remove its checkpoints, replication slot and journal; the copied data stays
     #[command(after_help = "\
 Drops the replication slot at a PostgreSQL source. Removes the journal, so you can no longer restore a past state from \
 it. Keeps `replaced.jsonl` in `state_dir`, which may be the only copy of items that driftless has replaced.\n\n\
@@ -191,7 +191,7 @@ Stop the pipeline first. A shared slot and journal are removed with their last p
     Check(Check),
     /// Remove the replication slot and publication of a pipeline from its PostgreSQL source
     #[command(
-        after_help = "Use it when you give up a pipeline, so that the server stops keeping WAL. A later `run` of \
+        after_help = "Use it when you remove a pipeline, so that the server stops keeping WAL. A later `run` of \
                             the pipeline finds a gap and resyncs the replica. Refused while the slot is in use. \
                             Pipelines with the same source share one slot: name each of them with -p. If `manage` does \
                             not let driftless remove the slot, this command prints the statement for you, and exits \

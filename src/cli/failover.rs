@@ -139,9 +139,9 @@ pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> R
     let mut has_logged = false;
     loop {
         let mut closed = None;
-        let read = |pipeline| async move { promote::mark::read(&Route::open(config, pipeline)?).await };
-        for (pipeline, mark) in config.pipelines.iter().zip(join_all(config.pipelines.iter().map(read)).await) {
-            match mark {
+        let read = |pipeline| async move { promote::promotion::read(&Route::open(config, pipeline)?).await };
+        for (pipeline, promotion) in config.pipelines.iter().zip(join_all(config.pipelines.iter().map(read)).await) {
+            match promotion {
                 Ok(Some(_)) => {}
                 Err(error) if !options.wait || !error.fault().is_transient() => return Err(error),
                 Ok(None) | Err(_) => closed = Some(&pipeline.name),
@@ -152,12 +152,12 @@ pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> R
             return Ok(Exit::Done);
         };
         if !options.wait {
-            let what = format!("closed: {name} is still a replica; `driftless promote` makes it the live store\n");
+            let what = format!("closed: {name} is still a replica; `driftless promote` makes it the live backend\n");
             printer.event("gate", &json!({ "open": false, "pipeline": name }), &what)?;
             return Ok(Exit::Failed);
         }
         if !std::mem::replace(&mut has_logged, true) {
-            tracing::info!("waiting until `driftless promote` has made {name} the live store");
+            tracing::info!("waiting until `driftless promote` has made {name} the live backend");
         }
         tokio::time::sleep(config.timing.periods.gate).await;
     }
@@ -167,10 +167,10 @@ pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> R
 pub(super) async fn reverse(config: &Config, text: Result<String>, printer: Printer) -> Result<Exit> {
     for pipeline in &config.pipelines {
         // Until the promotion, the source is the live store. A reversed pipeline would overwrite it.
-        if promote::mark::read(&Route::open(config, pipeline)?).await?.is_none() {
+        if promote::promotion::read(&Route::open(config, pipeline)?).await?.is_none() {
             return Err(Error::config(format!(
-                "cannot reverse {}: the destination is still a replica; make it the live store first, with `driftless \
-                 promote`",
+                "cannot reverse {}: the destination is still a replica; make it the live backend first, with \
+                 `driftless promote`",
                 pipeline.name
             )));
         }
@@ -205,7 +205,7 @@ pub(super) async fn forget(config: &Config, printer: Printer) -> Result<Exit> {
 fn dry_run_text(receipt: &Receipt) -> String {
     let Receipt { pipeline, refusals, promoted, .. } = receipt;
     let verdict = match refusals.first() {
-        _ if *promoted => "is the live store already".to_owned(),
+        _ if *promoted => "is the live backend already".to_owned(),
         None => "can be promoted".to_owned(),
         Some(why) => format!("can NOT be promoted: {why}"),
     };
@@ -256,10 +256,10 @@ fn contents_lines(contents: &Contents) -> Vec<String> {
 fn text(receipt: &Receipt) -> String {
     let Receipt { pipeline, seconds, contents, promoted_at, .. } = receipt;
     let what = match promoted_at {
-        Some(at) => format!("is the live store since {at}. This command has changed nothing. At that time:"),
+        Some(at) => format!("is the live backend since {at}. This command has changed nothing. At that time:"),
         None => {
             format!(
-                "PROMOTED in {seconds:.1} s. The replica is the live store now, and driftless writes nothing there."
+                "PROMOTED in {seconds:.1} s. The replica is the live backend now, and driftless writes nothing there."
             )
         }
     };

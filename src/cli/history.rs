@@ -112,11 +112,11 @@ fn events(before: &Status, now: &Status) -> Vec<String> {
     let mut add_if = |happened: bool, what: String| all.extend(happened.then_some(what));
     let (is_silent, was_silent) = (is_source_silent(now), is_source_silent(before));
     add_if(
-        before.phase == Phase::Standby && !matches!(now.phase, Phase::Standby | Phase::Stopped),
+        before.phase == Phase::Passive && !matches!(now.phase, Phase::Passive | Phase::Stopped),
         "This process took the pipeline over.".to_owned(),
     );
     add_if(
-        before.phase != Phase::Standby && now.phase == Phase::Standby,
+        before.phase != Phase::Passive && now.phase == Phase::Passive,
         "Another process runs the pipeline.".to_owned(),
     );
     let is_first = !has_been_consistent(before);

@@ -18,7 +18,7 @@ use axum::routing::get;
 use axum::{Json, Router, middleware};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::timing::wall_clock;
-use driftless_engine::status::Shared;
+use driftless_engine::status::StatusHandle;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpListener;
@@ -36,7 +36,7 @@ const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
 /// The data that the server shows.
 pub struct Dashboard {
     /// Each pipeline with its `lag_budget`.
-    pub pipelines: Vec<(Shared, Duration)>,
+    pub pipelines: Vec<(StatusHandle, Duration)>,
     /// The names of both sides of each pipeline.
     pub sides: Vec<[String; 2]>,
     /// The recorded metrics.
@@ -47,14 +47,14 @@ pub struct Dashboard {
 
 impl Dashboard {
     /// Creates the dashboard, with an empty history for each pipeline.
-    pub fn new(pipelines: Vec<(Shared, Duration)>, sides: Vec<[String; 2]>, metrics: PrometheusHandle) -> Self {
+    pub fn new(pipelines: Vec<(StatusHandle, Duration)>, sides: Vec<[String; 2]>, metrics: PrometheusHandle) -> Self {
         let histories = Mutex::new(pipelines.iter().map(|_| History::default()).collect());
         Self { pipelines, sides, metrics, histories }
     }
 
     /// Returns the reasons why the process is not ready: one line for each pipeline that is not ready.
     pub fn unready(&self) -> Vec<String> {
-        let reason = |(shared, budget): &(Shared, Duration)| {
+        let reason = |(shared, budget): &(StatusHandle, Duration)| {
             let status = shared.get();
             unready(&status, *budget).map(|why| format!("{}: {}", status.name, why))
         };
@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     fn dashboard(state: Phase, consistent: bool) -> Arc<Dashboard> {
-        let shared = Shared::new("cluster-state");
+        let shared = StatusHandle::new("cluster-state");
         shared.update(|status| {
             status.phase = state;
             status.consistent = consistent;

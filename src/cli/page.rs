@@ -103,14 +103,14 @@ fn without_source(status: &Status, now: Micros) -> Headline {
 
 /// Whether this process runs the pipeline.
 fn is_active(status: &Status) -> bool {
-    !matches!(status.phase, Phase::Standby | Phase::Stopped)
+    !matches!(status.phase, Phase::Passive | Phase::Stopped)
 }
 
 fn section(shown: &PipelineInfo<'_>, now: Micros) -> Value {
     let PipelineInfo { status, sides: [source, sink], unready, history } = shown;
     let (state, walk) = (State::from(status), &status.walk);
     let class = match state {
-        State::Standby => "ok",
+        State::Passive => "ok",
         State::SourceSilent | State::DestinationStalled => "bad",
         _ if unready.is_some() => "warn",
         _ => "ok",
@@ -189,7 +189,7 @@ mod tests {
             (copying, None, ">Everything<", "not complete yet"),
             (Status { phase: Phase::Gap, ..fine.clone() }, Some("gap"), ">Unknown<", "Do not fail over to it"),
             (Status { complete: None, ..fine.clone() }, None, ">Unknown<", "how old the replica of cluster is"),
-            (Status { phase: Phase::Standby, epoch: 0, ..fine }, None, ">Unknown<", "stands by"),
+            (Status { phase: Phase::Passive, epoch: 0, ..fine }, None, ">Unknown<", "stands by"),
         ] {
             let page = shown(&history, status, unready);
             assert!(page.contains(number) && page.contains(next), "{page}");

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use driftless_core::error::{Error, Result};
-use driftless_engine::status::Shared;
+use driftless_engine::status::StatusHandle;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -56,12 +56,12 @@ async fn each<'c, T: Serialize, F: Future<Output = Result<Option<T>>>>(
     verb: &str,
     printer: Printer,
     to_text: fn(&T, f64) -> String,
-    work: impl Fn(&'c Pipeline, Shared) -> F,
+    work: impl Fn(&'c Pipeline, StatusHandle) -> F,
 ) -> Result<Exit> {
     for pipeline in &config.pipelines {
         let begun = Instant::now();
         let name = &pipeline.name;
-        let status = Shared::new(name);
+        let status = StatusHandle::new(name);
         let working = Box::pin(work(pipeline, status.clone()));
         let done = progress::during(vec![status], !printer.json, working).await?.ok_or_else(|| {
             let only = if config.pipelines.len() > 1 { format!(" with `-p {name}`") } else { String::new() };

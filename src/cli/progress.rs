@@ -8,7 +8,7 @@ use std::io::{IsTerminal as _, Write};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use driftless_engine::status::{Phase, Shared, Status};
+use driftless_engine::status::{Phase, Status, StatusHandle};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use tokio::time::Instant;
 
@@ -37,7 +37,7 @@ impl Write for Stderr {
 }
 
 /// Runs `work`, and shows what the pipelines do until it ends. If `draw` is true and stderr is a terminal, shows bars.
-pub async fn during<T>(pipelines: Vec<Shared>, draw: bool, work: impl Future<Output = T>) -> T {
+pub async fn during<T>(pipelines: Vec<StatusHandle>, draw: bool, work: impl Future<Output = T>) -> T {
     let showing = tokio::spawn(show(pipelines, draw));
     let result = work.await;
     showing.abort();
@@ -45,7 +45,7 @@ pub async fn during<T>(pipelines: Vec<Shared>, draw: bool, work: impl Future<Out
     result
 }
 
-async fn show(pipelines: Vec<Shared>, draw: bool) {
+async fn show(pipelines: Vec<StatusHandle>, draw: bool) {
     let draw = draw && std::io::stderr().is_terminal();
     let mut lines: Vec<Line> = pipelines.into_iter().map(|shared| Line::new(shared, draw)).collect();
     loop {
@@ -57,7 +57,7 @@ async fn show(pipelines: Vec<Shared>, draw: bool) {
 }
 
 struct Line {
-    shared: Shared,
+    shared: StatusHandle,
     bar: Option<ProgressBar>,
     rows: Meter,
     changes: Meter,
@@ -77,7 +77,7 @@ impl Drop for Line {
 }
 
 impl Line {
-    fn new(shared: Shared, draw: bool) -> Self {
+    fn new(shared: StatusHandle, draw: bool) -> Self {
         let bar = draw.then(|| {
             let style = ProgressStyle::with_template("{prefix:.bold} {bar:24} {msg}")
                 .unwrap_or_else(|_| ProgressStyle::default_bar())
@@ -157,7 +157,7 @@ fn sentence(status: &Status, rows: f64, changes: f64, elapsed: Duration) -> Stri
             let why = if why.is_empty() { why } else { format!("; {why}") };
             format!("{word}: lag {lag}, {} changes/s{why}", per_second(changes))
         }
-        Phase::Starting | Phase::Standby | Phase::Stopped => match reasons(status) {
+        Phase::Starting | Phase::Passive | Phase::Stopped => match reasons(status) {
             why if why.is_empty() => State::from(status).to_string(),
             why => format!("{}: {why}", State::from(status)),
         },

@@ -64,7 +64,7 @@ const STATES: [&str; 9] = [
     "starting",
     "source_silent",
     "destination_stalled",
-    "standby",
+    "passive",
     "snapshot",
     "catching_up",
     "following",
@@ -73,14 +73,14 @@ const STATES: [&str; 9] = [
 ];
 
 /// Updates the metrics about the state of a pipeline. Called when `/metrics` is read.
-pub fn pipeline(stream: &str, state: &str, lag_changes: Option<u64>, ready: bool) {
+pub fn pipeline(pipeline: &str, state: &str, lag_changes: Option<u64>, ready: bool) {
     let one = |yes: bool| if yes { 1.0 } else { 0.0 };
     for word in STATES {
-        gauge!(names::STATE, "pipeline" => stream.to_owned(), "state" => word).set(one(word == state));
+        gauge!(names::STATE, "pipeline" => pipeline.to_owned(), "state" => word).set(one(word == state));
     }
     let unknown = f64::NAN;
-    gauge!(names::LAG_CHANGES, "pipeline" => stream.to_owned()).set(lag_changes.map_or(unknown, |n| n as f64));
-    gauge!(names::READY, "pipeline" => stream.to_owned()).set(one(ready));
+    gauge!(names::LAG_CHANGES, "pipeline" => pipeline.to_owned()).set(lag_changes.map_or(unknown, |n| n as f64));
+    gauge!(names::READY, "pipeline" => pipeline.to_owned()).set(one(ready));
 }
 
 /// Runs the recorder's periodic cleanup, which bounds its memory even if no program reads `/metrics`. Never returns.
@@ -131,7 +131,7 @@ fn describe() {
     describe_counter!(names::WATCHES_LOST, Unit::Count, "Watches of an etcd source that were lost and renewed");
     describe_gauge!(names::LEASES_OVERDUE, Unit::Count, "Leases of an etcd source that were not read again in time");
     describe_gauge!(names::SHARDS_READ, Unit::Count, "Shards of a DynamoDB source that driftless reads");
-    describe_counter!(names::STREAM_REFUSED, Unit::Count, "Requests to a DynamoDB stream that were throttled");
+    describe_counter!(names::STREAM_REFUSED, Unit::Count, "Requests to a DynamoDB pipeline that were throttled");
     describe_counter!(names::LISTINGS, Unit::Count, "Successful full listings of objects");
     describe_gauge!(names::REWRITTEN, Unit::Count, "Objects overwritten at the source, possibly by a forgery");
     describe_gauge!(names::READY, "1 if /readyz answers 200 for the pipeline");

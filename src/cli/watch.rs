@@ -97,7 +97,7 @@ fn colour(view: &View) -> u8 {
         _ if matches!(view.reasons.first(), Some(Reason::SourceSilent(_) | Reason::DestinationStalled(_))) => 31,
         State::Promoted => 32,
         State::Following | State::CatchingUp if view.consistent && view.reasons.is_empty() => 32,
-        State::Standby => 0,
+        State::Passive => 0,
         State::Starting | State::Snapshot | State::CatchingUp | State::Gap | State::Following => 33,
         _ => 31,
     }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_engine::status::Shared;
+use driftless_engine::status::StatusHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::telemetry;
@@ -18,7 +18,7 @@ use crate::{Replicator, VerifyOptions};
 pub(super) async fn run(replicator: &Replicator, options: &Follow, printer: Printer) -> Result<Exit> {
     let (config, work) = (replicator.config(), replicator.open()?);
     let stopped = signals::listen()?;
-    let shown: Vec<Shared> = work.statuses().iter().map(|(shared, _)| shared.clone()).collect();
+    let shown: Vec<StatusHandle> = work.statuses().iter().map(|(shared, _)| shared.clone()).collect();
     let metrics = telemetry::start_metrics()?;
     tokio::spawn(telemetry::upkeep(metrics.clone()));
     let dashboard = Arc::new(Dashboard::new(work.statuses(), work.sides(), metrics));

@@ -16,7 +16,7 @@ use crate::registry::Registry;
 /// The configuration of a pipeline: one source, one sink, one stream name.
 #[derive(Clone, Debug)]
 pub struct Pipeline {
-    /// Stream name. The sink stores the stream's checkpoints under this name.
+    /// Pipeline name. The sink stores the stream's checkpoints under this name.
     pub name: String,
     /// The source.
     pub src: Arc<dyn Settings>,
@@ -161,8 +161,8 @@ fn wrong(key: &'static str, what: impl Into<String>) -> Result<(), Mistake> {
 pub(super) fn sliced(pipeline: Pipeline) -> Vec<Pipeline> {
     let one = |src: Arc<dyn Settings>| {
         Some(Pipeline {
-            name: src.slice()?.stream(&pipeline.name),
-            reader: src.slice()?.stream(&pipeline.reader),
+            name: src.slice()?.name(&pipeline.name),
+            reader: src.slice()?.name(&pipeline.reader),
             src,
             ..pipeline.clone()
         })

@@ -37,7 +37,7 @@ pub(super) fn read(pipeline: &Section<'_>, side: Side, registry: &Registry) -> R
     }
     let Some((_, known)) = UNSUPPORTED.iter().find(|(name, _)| *name == kind) else {
         let lacking = if HAS_ALL_BACKENDS { "" } else { "; this build of driftless lacks some backends" };
-        let what = format!("is not a type of store that driftless knows; it must be {}{lacking}", types(registry));
+        let what = format!("is not a type of backend that driftless knows; it must be {}{lacking}", types(registry));
         return Err(keys.wrong("type", what));
     };
     keys.accept(known);

@@ -8,7 +8,7 @@ use driftless_core::guard::Guard as _;
 use driftless_core::model::{Finding, Level, Owner, PipelineRecord, Slice};
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::preflight::{self, refusals};
-use driftless_engine::status::Shared;
+use driftless_engine::status::StatusHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, ObjectPipeline, Pipeline, Snapshot};
@@ -174,7 +174,7 @@ impl Findings {
     async fn refusals(&mut self, route: &Route, config: &Config, record: Option<&PipelineRecord>) {
         let owner = owner::peek(&route.local).unwrap_or_else(|| Owner("check".into()));
 
-        let pipeline = work::pipeline(route, config, owner, Shared::new(&self.name), CancellationToken::new());
+        let pipeline = work::pipeline(route, config, owner, StatusHandle::new(&self.name), CancellationToken::new());
         let found = refusals::refusals(&pipeline, record).await;
         let is_reported = |finding: &Finding| self.list.iter().any(|known| known.what == finding.what);
         let source: Vec<Finding> = found.source.into_iter().filter(|finding| !is_reported(finding)).collect();
@@ -255,7 +255,7 @@ impl Findings {
         }
     }
 
-    /// Reports what `run` will do to the data in a destination that has no record of this stream.
+    /// Reports what `run` will do to the data in a destination that has no record of this pipeline.
     async fn check_contents(&mut self, sink: &SinkEndpoint, pipeline: &Pipeline) {
         // This finding is only for `snapshot: diff` without `force`. If neither key is set, `run` refuses a destination
         // that holds data.
@@ -290,7 +290,7 @@ impl Findings {
         }
     }
 
-    /// Returns the stream's owner if it is still running. Ignores an owner that uses the same state directory as this
+    /// Returns the pipeline's owner if it is still running. Ignores an owner that uses the same state directory as this
     /// process.
     async fn live_owner(&self, route: &Route, record: &PipelineRecord) -> Option<Owner> {
         if owner::peek(&route.local).as_ref() == Some(&record.owner) {
@@ -302,7 +302,7 @@ impl Findings {
     }
 }
 
-/// Returns whether a destination has any row within the stream's tables.
+/// Returns whether a destination has any row within the pipeline's tables.
 async fn holds_data(sink: &SinkEndpoint) -> Result<bool> {
     let store = &sink.store;
     for range in store.ranges(1).await? {

@@ -15,7 +15,7 @@ use axum::http::{Method, StatusCode};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use driftless_core::error::{Error, Result};
-use driftless_engine::status::Shared;
+use driftless_engine::status::StatusHandle;
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::net::{UnixListener, UnixStream};
@@ -65,7 +65,7 @@ pub fn answer(result: Result<Value>) -> Answer {
 }
 
 /// Returns the routes that every pipeline has. [`Request::Stop`] cancels `halt`.
-pub fn router(status: Shared, halt: CancellationToken) -> Router {
+pub fn router(status: StatusHandle, halt: CancellationToken) -> Router {
     let stop = move || async move {
         halt.cancel();
         Json(())
@@ -122,8 +122,8 @@ impl Server {
     }
 }
 
-/// Sends a request to the process that runs this stream, and returns the answer. Returns `None` if no process runs the
-/// stream.
+/// Sends a request to the process that runs this pipeline, and returns the answer. Returns `None` if no process runs
+/// the pipeline.
 ///
 /// # Errors
 /// Transient, if the process went away or did not answer in time. Rejected, with the process's own message, if the
@@ -143,7 +143,7 @@ pub enum Process {
     Answers(Box<View>),
 }
 
-/// Asks the process that runs this stream for its status.
+/// Asks the process that runs this pipeline for its status.
 ///
 /// # Errors
 /// Corrupt, if the process runs another version of driftless.
@@ -226,7 +226,7 @@ mod tests {
         assert_eq!(local.file(SOCKET).metadata().unwrap().permissions().mode() & 0o777, 0o600);
         let halt = CancellationToken::new();
         let away = post(|| async { answer(Err(Error::transient("the source is away"))) });
-        let router = router(Shared::new("stream"), halt.clone()).route(Request::Repair.path(), away);
+        let router = router(StatusHandle::new("stream"), halt.clone()).route(Request::Repair.path(), away);
         let client = async {
             assert!(matches!(status(&local, TIMEOUT).await, Ok(Process::Answers(view)) if view.name == "stream"));
             assert_eq!(ask(&local, Request::Repair, TIMEOUT).await.unwrap_err().to_string(), "the source is away");

@@ -7,12 +7,12 @@ use driftless_core::error::Result;
 use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use driftless_engine::phase::copy_once;
 use driftless_engine::pipeline::Pipeline as Work;
-use driftless_engine::status::Shared;
+use driftless_engine::status::StatusHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline};
 use crate::ops::outcome::Copied;
-use crate::ops::promote::mark;
+use crate::ops::promote::promotion;
 use crate::ops::route::Route;
 use crate::ops::{owner, pair, work};
 
@@ -32,12 +32,12 @@ pub(super) async fn once(mut work: Work, route: &Route) -> Result<Option<copy_on
 pub async fn copy(
     config: &Config,
     pipeline: &Pipeline,
-    status: Shared,
+    status: StatusHandle,
     stop: CancellationToken,
 ) -> Result<Option<Copied>> {
     let mut route = Route::open(config, pipeline)?;
     let begun = Instant::now();
-    let ownership = owner::acquire_or_fail(&route.local, &format!("copy {}", route.stream))?;
+    let ownership = owner::acquire_or_fail(&route.local, &format!("copy {}", route.id))?;
     let connect = async {
         let sides = waiting("the source and the destination to answer", route.connect());
         of_pipeline(pipeline.name.as_str().into(), sides).await?;
@@ -50,12 +50,12 @@ pub async fn copy(
         () = stop.cancelled() => return Ok(None),
     }
     let owner = ownership.owner().clone();
-    let demotion = mark::demotion(&route);
+    let demotion = promotion::demotion(&route);
     let work = Work { demotion, ..work::pipeline(&route, config, owner, status, stop) };
     let Some(copied) = once(work, &route).await? else { return Ok(None) };
     if copied.kept > 0 {
         tracing::warn!(
-            pipeline = %route.stream,
+            pipeline = %route.id,
             kept = copied.kept,
             "kept items that only the destination has; `prune: true` removes them"
         );

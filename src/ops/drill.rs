@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Layout;
-use driftless_engine::status::Shared;
+use driftless_engine::status::StatusHandle;
 use driftless_teleport::cluster::{self, Contents};
 use driftless_teleport::filter::classes::Class;
 use serde::Serialize;
@@ -62,7 +62,7 @@ pub struct Program<'p> {
 /// Result of a rehearsal. Field names are stable: scripts read them.
 #[derive(Clone, Debug, Serialize)]
 pub struct Rehearsal {
-    /// Stream name.
+    /// Pipeline name.
     pub pipeline: String,
     /// Whether an auth server started on the scratch copy, and ran the same cluster as the destination holds.
     pub passed: bool,
@@ -163,7 +163,7 @@ impl Scratch {
         // Without integrations, the server cannot act on other systems, such as a chat or a cloud account.
         fill.rules.drop = vec![Class::Presence, Class::Integrations];
         let filling = config(fill);
-        let copying = copy(&filling, &filling.pipelines[0], Shared::new(&pipeline.name), stop);
+        let copying = copy(&filling, &filling.pipelines[0], StatusHandle::new(&pipeline.name), stop);
         // Hide the copy's log lines: they name a pipeline `drill` that the operator never configured.
         let copied = copying.with_subscriber(NoSubscriber::default()).await?;
         copied.ok_or_else(stopped)?;

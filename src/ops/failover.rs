@@ -73,10 +73,11 @@ async fn refuse_conflicts(config: &Config) -> Result<()> {
         for one in &config.pipelines {
             let refused = |why: &str| Err(Error::config(format!("cannot promote {}: {} {why}", one.name, other.name)));
             if place(&Route::open(config, one)?) == place(&there) {
-                return refused("copies into the same store; promote both, each with `-p`");
+                return refused("copies into the same backend; promote both, each with `-p`");
             }
             // If the other destination does not answer, assume that it was not promoted.
-            let is_live = one.shares.contains(&other.name) && matches!(promote::mark::read(&there).await, Ok(Some(_)));
+            let is_live =
+                one.shares.contains(&other.name) && matches!(promote::promotion::read(&there).await, Ok(Some(_)));
             if is_live && there.is_cluster() {
                 return refused("is another replica of the same cluster, and was promoted already");
             }

@@ -10,7 +10,7 @@ use driftless_core::error::{Fault, Result};
 use driftless_core::model::Assignment;
 use driftless_engine::reason::Reason;
 use driftless_engine::report;
-use driftless_engine::status::{Phase, Shared, Status};
+use driftless_engine::status::{Phase, Status, StatusHandle};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -24,13 +24,13 @@ const AFTER_FENCE: Duration = Duration::from_secs(3);
 pub(super) struct Member<'a> {
     topic: &'a dyn TopicReader,
     assignment: watch::Receiver<Assignment>,
-    status: &'a Shared,
+    status: &'a StatusHandle,
     stop: CancellationToken,
 }
 
 impl<'a> Member<'a> {
     /// Joins the group.
-    pub(super) fn join(topic: &'a dyn TopicReader, status: &'a Shared, stop: CancellationToken) -> Result<Self> {
+    pub(super) fn join(topic: &'a dyn TopicReader, status: &'a StatusHandle, stop: CancellationToken) -> Result<Self> {
         Ok(Self { topic, assignment: topic.join()?, status, stop })
     }
 
@@ -45,7 +45,7 @@ impl<'a> Member<'a> {
                     self.show(Phase::Starting, Reason::Assigned);
                     return true;
                 }
-                Assignment::Theirs => self.show(Phase::Standby, Reason::AssignedElsewhere),
+                Assignment::Theirs => self.show(Phase::Passive, Reason::AssignedElsewhere),
                 Assignment::Unknown(why) => self.show(Phase::Starting, Reason::Failed(why)),
             }
             tokio::select! {
@@ -70,7 +70,7 @@ impl<'a> Member<'a> {
         match ended {
             Err(error) if error.fault() == Fault::Fenced => {
                 tracing::info!(pipeline = self.status.get().name, "another process has taken over this partition");
-                self.show(Phase::Standby, Reason::AssignedElsewhere);
+                self.show(Phase::Passive, Reason::AssignedElsewhere);
                 drop(tokio::time::timeout(AFTER_FENCE, self.stop.cancelled()).await);
                 self.warn_of_another_group();
                 Ok(())

@@ -2,7 +2,7 @@
 
 use driftless_core::error::{Error, Result};
 use driftless_core::telemetry::waits::of_pipeline;
-use driftless_engine::status::Shared;
+use driftless_engine::status::StatusHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, ObjectPipeline, Pipeline};
@@ -26,7 +26,7 @@ pub struct VerifyOptions {
 pub struct Job<'c> {
     config: &'c Config,
     pub(super) kind: Kind<'c>,
-    pub(crate) status: Shared,
+    pub(crate) status: StatusHandle,
 }
 
 #[derive(Clone, Copy)]
@@ -47,7 +47,7 @@ impl<'c> Kind<'c> {
 impl<'c> Job<'c> {
     pub(crate) fn all(config: &'c Config) -> Vec<Self> {
         let kinds = config.pipelines.iter().map(Kind::Rows).chain(config.object_pipelines.iter().map(Kind::Objects));
-        kinds.map(|kind| Self { config, kind, status: Shared::new(kind.name()) }).collect()
+        kinds.map(|kind| Self { config, kind, status: StatusHandle::new(kind.name()) }).collect()
     }
 
     /// Returns the pipeline's name.

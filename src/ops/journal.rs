@@ -298,9 +298,9 @@ fn changes(
     for (index, row) in batch.rows().enumerate() {
         // If the source gave a position right after this change, show that position. Otherwise show an earlier one with
         // a count, such as `@42#3`.
-        let mark = batch.marks().get(batch.marks().partition_point(|mark| mark.changes <= index));
-        let mark = mark.filter(|mark| mark.changes == index + 1);
-        let position = mark.map_or_else(|| batch.position(index), |mark| mark.upto.clone());
+        let point = batch.resume_points().get(batch.resume_points().partition_point(|point| point.changes <= index));
+        let point = point.filter(|point| point.changes == index + 1);
+        let position = point.map_or_else(|| batch.position(index), |point| point.upto.clone());
         if snapshot.is_none() {
             if is_after(window.until.as_ref(), &batch.partition, &position) {
                 return Ok(false);

@@ -1,8 +1,8 @@
-//! Local state of a stream: the directory `state_dir/<name>/`, which other users cannot open.
+//! Local state of a pipeline: the directory `state_dir/<name>/`, which other users cannot open.
 //!
 //! The directory holds the control socket, the journal if there is one, and the owner id with which this machine claims
-//! the stream. If the id is lost, the next start waits ten seconds for the old claim to expire. The stream's checkpoint
-//! is not here: it is in the destination, beside the data.
+//! the pipeline. If the id is lost, the next start waits ten seconds for the old claim to expire. The pipeline's
+//! checkpoint is not here: it is in the destination, beside the data.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read as _, Write as _};
@@ -16,7 +16,7 @@ use rustix::io::Errno;
 use rustix::process::geteuid;
 use uuid::Uuid;
 
-/// Name of the file with the error that ended the stream's last process.
+/// Name of the file with the error that ended the pipeline's last process.
 const ENDED: &str = "ended";
 
 /// Name of the file with the time up to which the copy is complete.
@@ -28,14 +28,14 @@ const SIDES: &str = "met";
 /// Name of the file that records how far a listing of objects got: the name of the last processed object.
 const CURSOR: &str = "cursor";
 
-/// The directory of one stream.
+/// The directory of one pipeline.
 #[derive(Clone, Debug)]
 pub struct Local(PathBuf);
 
 impl Local {
-    /// Returns the directory of a stream. Does not create it.
-    pub fn new(state_dir: &Path, stream: &str) -> Self {
-        Self(state_dir.join(stream))
+    /// Returns the directory of a pipeline. Does not create it.
+    pub fn new(state_dir: &Path, pipeline: &str) -> Self {
+        Self(state_dir.join(pipeline))
     }
 
     /// Fails if the directory, or an entry in it, is a symbolic link. driftless creates none there.
@@ -62,7 +62,7 @@ impl Local {
         self.refuse_links()?;
         let wrong = |error: std::io::Error| self.refused(error);
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0).map_err(wrong)?;
-        // Only the stream's own directory: `state_dir` itself may be shared with other users.
+        // Only the pipeline's own directory: `state_dir` itself may be shared with other users.
         std::fs::set_permissions(&self.0, std::fs::Permissions::from_mode(0o700)).map_err(wrong)
     }
 
@@ -103,7 +103,7 @@ impl Local {
         )
     }
 
-    /// Returns the path of the stream's file `name`.
+    /// Returns the path of the pipeline's file `name`.
     pub fn file(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
@@ -113,7 +113,7 @@ impl Local {
         &self.0
     }
 
-    /// Returns the contents of the stream's file `name`, if it can be read.
+    /// Returns the contents of the pipeline's file `name`, if it can be read.
     pub fn read(&self, name: &str) -> Option<String> {
         let mut text = String::new();
         no_follow().open(self.file(name)).ok()?.read_to_string(&mut text).ok().map(|_| text)
@@ -127,7 +127,7 @@ impl Local {
         }
     }
 
-    /// Saves the error that ended the stream's process. When a process starts, it saves an empty text.
+    /// Saves the error that ended the pipeline's process. When a process starts, it saves an empty text.
     pub fn save_end_reason(&self, why: &str) {
         self.write(ENDED, why);
     }

@@ -1,31 +1,31 @@
-//! Detects the *opposite stream*: if a pipeline copies from A to B, the opposite stream copies from B to A.
+//! Detects the *opposite pipeline*: if a pipeline copies from A to B, the opposite pipeline copies from B to A.
 //!
-//! Each of the two streams would copy the other's writes back, so rows would loop forever. A pipeline therefore refuses
-//! to start while the opposite stream runs. But after an outage, both may start at the same time. So one of the two
-//! streams repeats the check while it runs. Invariant: if both streams run, only one of them stops.
+//! Each of the two pipelines would copy the other's writes back, so rows would loop forever. A pipeline therefore
+//! refuses to start while the opposite pipeline runs. But after an outage, both may start at the same time. So one of
+//! the two pipelines repeats the check while it runs. Invariant: if both pipelines run, only one of them stops.
 
 use driftless_core::error::{Error, Fault, Result};
 
 use crate::ops::route::Route;
 
-/// Fails if a running stream copies from the destination into the source. `place` is the destination's identity.
+/// Fails if a running pipeline copies from the destination into the source. `place` is the destination's identity.
 ///
 /// # Errors
-/// Config, with the name of that stream.
+/// Config, with the name of that pipeline.
 pub async fn refuse(route: &Route, place: &str) -> Result<()> {
     let Some(slot) = &route.source.slot else { return Ok(()) };
-    match slot.inbound_stream(place).await? {
+    match slot.inbound_pipeline(place).await? {
         None => Ok(()),
-        Some(stream) => Err(Error::config(format!(
-            "cannot open {}: pipeline {stream:?} is running and copies from `dst` into `src`, so each change would \
+        Some(id) => Err(Error::config(format!(
+            "cannot open {}: pipeline {id:?} is running and copies from `dst` into `src`, so each change would \
              loop forever; are `src` and `dst` swapped? If not, stop that pipeline first, then start this one",
-            route.stream
+            route.id
         ))),
     }
 }
 
-/// Returns the destination's identity if this pipeline must watch for the opposite stream. Only one of the two streams
-/// watches: the stream whose source has the greater identity.
+/// Returns the destination's identity if this pipeline must watch for the opposite pipeline. Only one of the two
+/// pipelines watches: the pipeline whose source has the greater identity.
 async fn identity_to_watch(route: &Route) -> Result<Option<String>> {
     if route.pipeline.src.backend() != route.pipeline.dst.backend() || route.source.slot.is_none() {
         return Ok(None);
@@ -34,7 +34,7 @@ async fn identity_to_watch(route: &Route) -> Result<Option<String>> {
     Ok(sink.filter(|sink| source.is_some_and(|source| source > *sink)))
 }
 
-/// Waits until the opposite stream runs, and returns an error that names it. Retries if a side does not answer. Never
+/// Waits until the opposite pipeline runs, and returns an error that names it. Retries if a side does not answer. Never
 /// returns if this pipeline need not watch; see [`identity_to_watch`].
 pub async fn wait_for_opposite(route: &Route) -> Error {
     let place = loop {

@@ -8,7 +8,7 @@ use serde::Serialize;
 /// The last line of `clone --json`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Copied {
-    /// Stream name.
+    /// Pipeline name.
     pub name: String,
     /// Number of the source's items that the copy has now.
     pub items: u64,
@@ -31,7 +31,7 @@ pub struct Copied {
 /// Result of `verify`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Verified {
-    /// Stream name.
+    /// Pipeline name.
     pub name: String,
     /// Whether no difference is left, and every table that the configuration asks for was compared.
     pub equal: bool,
@@ -65,7 +65,7 @@ pub struct Verified {
 /// A finding of `check`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct CheckResult {
-    /// Stream name.
+    /// Pipeline name.
     pub name: String,
     /// The side that the finding is about: `src`, `dst` or `journal`. Empty if it is about both sides.
     pub side: String,
@@ -81,7 +81,7 @@ pub struct CheckResult {
 /// What `check --print-iam` prints for one side.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Policy {
-    /// Stream name.
+    /// Pipeline name.
     pub name: String,
     /// Who needs the policy. `src` or `dst` means that driftless needs it to access that side. `auth_servers` means
     /// that the auth servers need it to use the destination after `promote`.
@@ -93,7 +93,7 @@ pub struct Policy {
 /// Result of `drop-slot`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Dropped {
-    /// Stream name.
+    /// Pipeline name.
     pub name: String,
     /// What was done, in one sentence.
     pub what: String,

@@ -1,10 +1,10 @@
-//! Makes this process the owner of a stream. The owner's id is in the file `state_dir/<name>/owner`. The process locks
-//! that file until it exits.
+//! Makes this process the owner of a pipeline. The owner's id is in the file `state_dir/<name>/owner`. The process
+//! locks that file until it exits.
 //!
-//! A process with the previous owner's id may claim the stream without waiting, so a restart after a crash is
+//! A process with the previous owner's id may claim the pipeline without waiting, so a restart after a crash is
 //! immediate. That is safe only if no two processes use one id at the same time. On one machine, the lock ensures this:
-//! a second process must wait for the lock before it claims the stream. Locks may not work between machines that share
-//! the directory. So the id contains the machine's boot id, which makes each machine a different owner.
+//! a second process must wait for the lock before it claims the pipeline. Locks may not work between machines that
+//! share the directory. So the id contains the machine's boot id, which makes each machine a different owner.
 
 use std::fs::{File, TryLockError};
 use std::io::{Read as _, Seek as _, Write as _};
@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use crate::ops::local::{Local, unusable};
 
-/// The right to act as the owner of a stream. It ends when this value is dropped.
+/// The right to act as the owner of a pipeline. It ends when this value is dropped.
 #[derive(Debug)]
 pub struct Ownership {
     owner: Owner,
@@ -93,11 +93,19 @@ pub fn acquire_or_fail(local: &Local, attempt: &str) -> Result<Ownership> {
     acquire(local)?.ok_or_else(|| Error::config(why()).during(attempt))
 }
 
-/// Returns one claim for each lane of `record`. With these claims, `owner` takes the stream over.
-pub(super) fn claims(stream: &PipelineId, record: &PipelineRecord, owner: &Owner) -> Vec<Claim> {
+/// Returns one claim for each lane of `record`. With these claims, `owner` takes the pipeline over.
+pub(super) fn claims(pipeline: &PipelineId, record: &PipelineRecord, owner: &Owner) -> Vec<Claim> {
     let claim = |(lane, known): (u16, &LaneRecord)| {
-        let (stream, owner, scope) = (stream.clone(), owner.clone(), record.scope.clone());
-        Claim { stream, lane, owner, scope, seen_epoch: Some(known.epoch), seen_commit: None, foreign: record.foreign }
+        let (pipeline, owner, scope) = (pipeline.clone(), owner.clone(), record.scope.clone());
+        Claim {
+            pipeline,
+            lane,
+            owner,
+            scope,
+            seen_epoch: Some(known.epoch),
+            seen_commit: None,
+            foreign: record.foreign,
+        }
     };
     (0..).zip(&record.lanes).map(claim).collect()
 }
@@ -124,7 +132,7 @@ mod tests {
     #[test]
     fn owner_id_is_stable_and_has_one_holder() {
         let dir = tempfile::tempdir().unwrap();
-        let local = Local::new(&dir.path().join("state"), "stream");
+        let local = Local::new(&dir.path().join("state"), "pipeline");
         let first = acquire(&local).unwrap().unwrap();
         assert!(acquire(&local).unwrap().is_none(), "a second process must wait");
         let id = first.owner().clone();
@@ -141,10 +149,10 @@ mod tests {
     #[test]
     fn invalid_owner_file_is_named() {
         let dir = tempfile::tempdir().unwrap();
-        let local = Local::new(dir.path(), "stream");
+        let local = Local::new(dir.path(), "pipeline");
         local.make().unwrap();
         std::fs::write(local.file("owner"), "no id\n").unwrap();
         let error = acquire(&local).unwrap_err().to_string();
-        assert!(error.contains("stream/owner: it does not hold an owner's id"), "{error}");
+        assert!(error.contains("pipeline/owner: it does not hold an owner's id"), "{error}");
     }
 }

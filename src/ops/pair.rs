@@ -28,7 +28,7 @@ async fn compared(route: &Route) -> Result<Vec<(&'static str, Finding)>> {
 pub async fn warn(route: &Route, mut logged: Vec<Finding>) -> Vec<Finding> {
     for (side, finding) in warnings(route).await {
         if !logged.contains(&finding) {
-            tracing::warn!(pipeline = %route.stream, side, "{}: {}", finding.what, finding.advice);
+            tracing::warn!(pipeline = %route.id, side, "{}: {}", finding.what, finding.advice);
             logged.push(finding);
         }
     }

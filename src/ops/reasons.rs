@@ -86,7 +86,7 @@ fn sentence(reason: &Reason) -> String {
         Reason::Ended(error) => format!("the last process ended with: {error}"),
         Reason::SourceFailed(error) => format!("the source did not answer: {error}"),
         Reason::Promoted(at) => {
-            format!("the destination was promoted at {at:.0}: it is the live store now, and nothing is copied")
+            format!("the destination was promoted at {at:.0}: it is the live backend now, and nothing is copied")
         }
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, HistoryRange, Layout, Op, Row, family};
 use driftless_core::pool::Pool;
-use driftless_engine::status::Shared;
+use driftless_engine::status::StatusHandle;
 use driftless_journal::past::{Bound as Resolved, EmptyStore, Past, RecoveryPoint, Speed, Survey, find_point, survey};
 use driftless_journal::{Disk, Keys, Reader};
 use driftless_teleport::filter::classes;
@@ -52,7 +52,7 @@ pub async fn replay(
     config: &Config,
     pipeline: &Pipeline,
     options: &ReplayOptions,
-    status: Shared,
+    status: StatusHandle,
     stop: CancellationToken,
 ) -> Result<Option<Replayed>> {
     let speed = options.speed.as_deref().map_or(Ok(Speed::Max), speed)?;

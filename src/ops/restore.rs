@@ -8,7 +8,7 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{HistoryRange, commit_time};
 use driftless_core::store::Store as _;
-use driftless_engine::status::Shared;
+use driftless_engine::status::StatusHandle;
 use driftless_journal::past::{Pages, Past, RecoveryPoint, Speed, base, survey};
 use driftless_journal::{Disk, Keys, Reader, Snapshot, snapshots};
 use tokio_util::sync::CancellationToken;
@@ -30,7 +30,7 @@ pub async fn restore(
     pipeline: &Pipeline,
     at: &Bound,
     force: bool,
-    status: Shared,
+    status: StatusHandle,
     stop: CancellationToken,
 ) -> Result<Option<Restored>> {
     let work = PastRun::new(config, pipeline, "restore", force)?;

@@ -76,7 +76,7 @@ fn chosen<'c>(config: &'c Config, names: &[String]) -> Result<Vec<&'c Pipeline>>
         if !include.is_empty() || !exclude.is_empty() || drop.iter().any(|class| *class != Class::Presence) {
             return refused(
                 "`include`, `exclude` or `drop` has kept items out of the replica, so the reversed pipeline would \
-                 delete them from the old store; to accept that, remove these keys from the file and try again"
+                 delete them from the old backend; to accept that, remove these keys from the file and try again"
                     .to_owned(),
             );
         }

@@ -1,4 +1,4 @@
-//! A route: both sides of a configured pipeline, the converter between them, and what the stream covers.
+//! A route: both sides of a configured pipeline, the converter between them, and what the pipeline covers.
 //!
 //! Opening a route connects to nothing. So mistakes that can be found without a connection are found in all pipelines
 //! before the first one starts.
@@ -29,8 +29,8 @@ pub type Followed = (Arc<dyn Source>, Arc<dyn Store>);
 
 /// Everything that a command needs to know about one pipeline.
 pub struct Route {
-    /// Stream name.
-    pub stream: PipelineId,
+    /// Pipeline name.
+    pub id: PipelineId,
     /// The pipeline's configuration.
     pub pipeline: Pipeline,
     /// The source of the changes.
@@ -43,7 +43,7 @@ pub struct Route {
     /// The source's rows, unfiltered. If the source is a topic, this store has only the auth servers' heartbeats, from
     /// all partitions. `None` if the source is a past state from a journal.
     pub whole_source: Option<Arc<dyn Store>>,
-    /// The destination's rows, including those that the stream's filter hides.
+    /// The destination's rows, including those that the pipeline's filter hides.
     pub whole_sink: Arc<dyn Store>,
     /// Whether the user lets driftless write over a live cluster.
     pub overwrites: bool,
@@ -51,7 +51,7 @@ pub struct Route {
     pub codecs: [Arc<dyn Codec>; 2],
     /// Converts between the two backends.
     pub converter: Arc<dyn Converter>,
-    /// What the stream covers, and its number of lanes.
+    /// What the pipeline covers, and its number of lanes.
     pub scope: Scope,
 
     /// The pipeline's directory for local state.
@@ -73,7 +73,7 @@ impl Route {
     }
 
     /// Opens both sides of a pipeline. The callback `through` gets the unfiltered source, and returns the source that
-    /// the stream reads. If `is_lost` is set, every request to the source fails at once.
+    /// the pipeline reads. If `is_lost` is set, every request to the source fails at once.
     ///
     /// # Errors
     /// Those of [`Route::open`] and of `through`.
@@ -155,7 +155,7 @@ impl Route {
         let largest = sink.capacity.as_ref().map(|capacity| capacity.largest.clone()).unwrap_or_default();
         Ok(Self {
             pipeline: pipeline.clone(),
-            stream: PipelineId::new(pipeline.name.as_str()),
+            id: PipelineId::new(pipeline.name.as_str()),
             converter: match conversion {
                 Some(conversion) => conversion,
                 None => converter(from.registration(), to.registration(), layout, &largest)?,
@@ -204,7 +204,7 @@ impl Route {
         }
     }
 
-    /// Returns the guard that keeps the stream from writing over a live cluster. Returns `None` if the user lets
+    /// Returns the guard that keeps the pipeline from writing over a live cluster. Returns `None` if the user lets
     /// driftless write over one.
     pub fn guard(&self) -> Option<ClusterGuard> {
         // No cluster can run on a topic.
@@ -217,7 +217,7 @@ impl Route {
             |store, codec| has_heartbeats.then(|| ClusterStore { store: Arc::clone(store), codec: Arc::clone(codec) });
         let [source_codec, sink_codec] = &self.codecs;
         let watched = Watched {
-            stream: self.stream.clone(),
+            pipeline: self.id.clone(),
             sink: self.sink.clone(),
             source: self.source_as_sink.clone(),
             sink_items: items(&self.whole_sink, sink_codec),
@@ -247,15 +247,15 @@ impl Route {
         Err(Error::config(format!(
             "cannot use the state folder of {}: its pipeline copies {}, but this configuration copies {}; give one \
              of the two configuration files another `name`",
-            self.stream,
+            self.id,
             in_one_line(&known),
             in_one_line(&ours)
         )))
     }
 
     /// Asks both sides for their identity before anything is claimed. This detects an unreachable host, a wrong
-    /// password, and a source that is also the destination. If the destination already has a record of the stream, the
-    /// call succeeds even if the source is down or refuses the login. The stream then waits for the source later.
+    /// password, and a source that is also the destination. If the destination already has a record of the pipeline,
+    /// the call succeeds even if the source is down or refuses the login. The pipeline then waits for the source later.
     ///
     /// # Errors
     /// Config, if both sides are the same database, or replicas of one global table. Otherwise the error of the side
@@ -278,14 +278,14 @@ impl Route {
         let source = match self.source.inspector.identity().await {
             Ok(source) => source,
             Err(error) if matches!(error.fault(), Fault::Transient | Fault::Refused) => {
-                return self.sink.sink.inspect(&self.stream).await?.map(drop).ok_or(error);
+                return self.sink.sink.inspect(&self.id).await?.map(drop).ok_or(error);
             }
             Err(error) => return Err(error),
         };
         if source.is_some() && source == sink {
             return Err(Error::config(format!(
                 "cannot open {}: `src` and `dst` are the same database; choose another destination",
-                self.stream
+                self.id
             )));
         }
         if let Some(place) = &sink {
@@ -295,7 +295,7 @@ impl Route {
             return Err(Error::config(format!(
                 "cannot open {}: `src` and `dst` are replicas of one global table, so AWS would copy every write to \
                  `dst` back into `src`; choose a table for `dst` that is not one of these replicas",
-                self.stream
+                self.id
             )));
         }
         Ok(())
@@ -314,7 +314,7 @@ impl Route {
     /// Logs which data the copy will lack, if both sides answer.
     pub async fn warn_of_unseen(&self) {
         for unseen in self.unseen(false).await.unwrap_or_default() {
-            tracing::warn!(pipeline = %self.stream, fix = unseen.advice, "{}", unseen.what);
+            tracing::warn!(pipeline = %self.id, fix = unseen.advice, "{}", unseen.what);
         }
     }
 
@@ -325,7 +325,7 @@ impl Route {
     /// When the destination does not answer.
     pub async fn keep_lanes(&mut self) -> Result<()> {
         if self.pipeline.lanes == Lanes::Auto
-            && let Some(record) = self.sink.sink.inspect(&self.stream).await?
+            && let Some(record) = self.sink.sink.inspect(&self.id).await?
         {
             self.scope.lanes = record.scope.lanes;
         }
@@ -390,7 +390,7 @@ fn named(error: Error, config: &Config, pipeline: &Pipeline) -> Error {
     if is_alone { error } else { error.about(format!("pipeline {name}")) }
 }
 
-/// Returns the scope of a stream. Destinations compare its strings with those that they have stored, so their
+/// Returns the scope of a pipeline. Destinations compare its strings with those that they have stored, so their
 /// form must never change.
 fn scope(pipeline: &Pipeline) -> Scope {
     let (src, dst) = (&*pipeline.src, &*pipeline.dst);

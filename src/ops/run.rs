@@ -14,7 +14,7 @@ use driftless_core::timing::wall_clock;
 use driftless_engine::diff::tally::Tally;
 use driftless_engine::pipeline::{Pipeline, RepairRequest};
 use driftless_engine::reason::Reason;
-use driftless_engine::status::{Phase, Shared};
+use driftless_engine::status::{Phase, StatusHandle};
 use driftless_journal::relay::{Ack, Relay};
 use futures_util::future::join_all;
 use serde_json::json;
@@ -30,7 +30,7 @@ use crate::ops::local::Local;
 use crate::ops::objects::announcements::Announcements;
 use crate::ops::objects::run::Announcer;
 use crate::ops::objects::{self, ObjectRoute};
-use crate::ops::promote::mark;
+use crate::ops::promote::promotion;
 use crate::ops::route::{Followed, Route};
 use crate::ops::shared::reader;
 use crate::ops::status::inspect;
@@ -57,7 +57,7 @@ pub struct Pipelines {
 
 /// An opened [`Job`].
 struct OpenJob {
-    status: Shared,
+    status: StatusHandle,
     lag_budget: Duration,
     sides: Sides,
 }
@@ -150,7 +150,7 @@ impl Pipelines {
     }
 
     /// Returns the status of each pipeline, with its `lag_budget`.
-    pub fn statuses(&self) -> Vec<(Shared, Duration)> {
+    pub fn statuses(&self) -> Vec<(StatusHandle, Duration)> {
         self.jobs.iter().map(|job| (job.status.clone(), job.lag_budget)).collect()
     }
 
@@ -214,7 +214,7 @@ impl Pipelines {
 }
 
 /// Shows that a pipeline has ended, and saves its error for `status`.
-fn report_end(local: &Local, status: &Shared, ended: &Result<()>) {
+fn report_end(local: &Local, status: &StatusHandle, ended: &Result<()>) {
     let error = ended.as_ref().err().map(Error::to_string);
     if let Some(error) = &error {
         local.save_end_reason(error);
@@ -224,7 +224,12 @@ fn report_end(local: &Local, status: &Shared, ended: &Result<()>) {
 
 /// Runs a pipeline. If its source is a partition of a Kafka topic, runs it only while the consumer group assigns that
 /// partition to this process.
-async fn whenever_assigned(config: &Config, mut route: Route, status: Shared, stop: CancellationToken) -> Result<()> {
+async fn whenever_assigned(
+    config: &Config,
+    mut route: Route,
+    status: StatusHandle,
+    stop: CancellationToken,
+) -> Result<()> {
     let Some(topic) = route.source.topic.clone() else {
         return run_pipeline(config, &mut route, status, stop).await;
     };
@@ -249,9 +254,9 @@ async fn whenever_assigned(config: &Config, mut route: Route, status: Shared, st
     ended
 }
 
-async fn run_pipeline(config: &Config, route: &mut Route, status: Shared, stop: CancellationToken) -> Result<()> {
-    let stream = route.stream.clone();
-    let named = |error: Error| if config.names().len() > 1 { error.about(&stream) } else { error };
+async fn run_pipeline(config: &Config, route: &mut Route, status: StatusHandle, stop: CancellationToken) -> Result<()> {
+    let id = route.id.clone();
+    let named = |error: Error| if config.names().len() > 1 { error.about(&id) } else { error };
     let ownership = match work::own(&route.local, &status, &stop).await {
         Ok(ownership) => ownership,
         Err(error) if error.fault() == Fault::Stopped => return Ok(()),
@@ -274,7 +279,7 @@ async fn run_pipeline(config: &Config, route: &mut Route, status: Shared, stop: 
             route.local.save_differences(&route.sides(), None);
         }
         let owner = ownership.owner().clone();
-        let demotion = mark::demotion(route);
+        let demotion = promotion::demotion(route);
         let pipeline = Pipeline { demotion, ..work::pipeline(route, config, owner, status.clone(), halt.clone()) };
         let running = Box::pin(pair::with_warnings(route, Box::pin(pipeline.run(&mut repairs))));
         let running = saving_progress(route, &status, running);
@@ -300,7 +305,7 @@ async fn leave(route: &Route) {
 /// Runs `pipeline`. Every second, saves the time up to which the copy is complete; `promote` shows that time if the
 /// source is lost. A pipeline that writes to a topic also publishes its lag in the topic. A pipeline that reads a topic
 /// reads this published lag, and adds it to its own lag.
-async fn saving_progress<T>(route: &Route, status: &Shared, pipeline: impl Future<Output = T>) -> T {
+async fn saving_progress<T>(route: &Route, status: &StatusHandle, pipeline: impl Future<Output = T>) -> T {
     let (applied, filled) = (&route.source.topic, &route.sink.topic);
     let note = async {
         loop {
@@ -325,7 +330,7 @@ async fn saving_progress<T>(route: &Route, status: &Shared, pipeline: impl Futur
 /// Retries if a side does not answer: this machine may boot before the servers do, and not every service manager
 /// restarts a process forever. Retries a refused login only if the pipeline has connected to the same sides before,
 /// because an operator is then probably changing passwords.
-async fn connect(route: &mut Route, status: &Shared) -> Result<()> {
+async fn connect(route: &mut Route, status: &StatusHandle) -> Result<()> {
     let mut tried = 0_u32;
     let has_connected = route.local.sides() == route.sides();
     loop {
@@ -338,15 +343,15 @@ async fn connect(route: &mut Route, status: &Shared) -> Result<()> {
             Err(error) => return Err(error),
             Ok(()) => {
                 if tried > 0 {
-                    tracing::info!(pipeline = %route.stream, "the source and the destination are now reachable");
+                    tracing::info!(pipeline = %route.id, "the source and the destination are now reachable");
                 }
                 return Ok(());
             }
         };
         if tried.is_multiple_of(LOG_EVERY) {
-            let stream = &route.stream;
+            let id = &route.id;
             tracing::warn!(
-                pipeline = %stream, %error,
+                pipeline = %id, %error,
                 "the source or the destination does not answer, or refuses driftless; retrying every few seconds"
             );
         }
@@ -358,7 +363,7 @@ async fn connect(route: &mut Route, status: &Shared) -> Result<()> {
 /// Returns the routes of the control socket. `requests` takes requests for a repair.
 fn router(
     route: &Route,
-    status: &Shared,
+    status: &StatusHandle,
     halt: &CancellationToken,
     requests: mpsc::Sender<RepairRequest>,
 ) -> axum::Router {

@@ -21,7 +21,7 @@ use crate::ops::route::Route;
 use crate::ops::view::{State, View, positions, was_consistent};
 use crate::ops::{owner, promote};
 
-/// How often to poll the stream's record.
+/// How often to poll the pipeline's record.
 const POLL: Duration = Duration::from_millis(250);
 
 pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<View> {
@@ -35,15 +35,15 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
         Process::Unresponsive => (State::Unresponsive, vec![Reason::Unresponsive]),
         Process::Absent => (State::Stopped, Vec::new()),
     };
-    let (seen, head, mark) = tokio::join!(Seen::read(&route), head(&route), promote::mark::read(&route));
+    let (seen, head, promotion) = tokio::join!(Seen::read(&route), head(&route), promote::promotion::read(&route));
     let seen = match seen {
         Err(error) if state == State::Starting => {
             return Ok(View::new(&pipeline.name, state, [Reason::Failed(error.to_string())]));
         }
         seen => seen?,
     };
-    if let Ok(Some(mark)) = mark {
-        return Ok(View::new(&pipeline.name, State::Promoted, [Reason::Promoted(mark.at)]));
+    if let Ok(Some(promotion)) = promotion {
+        return Ok(View::new(&pipeline.name, State::Promoted, [Reason::Promoted(promotion.at)]));
     }
     let mut view = from_records(&pipeline.name, &route.scope.extent, seen.record.as_ref(), head.as_ref().ok());
     if state != State::Stopped {
@@ -73,20 +73,20 @@ pub(super) async fn head(route: &Route) -> Result<Checkpoint> {
     tokio::time::timeout(route.timing.limits.answer, route.source.source.head()).await.map_err(silent)?
 }
 
-/// Returns whether a process runs the stream, on this machine or another.
+/// Returns whether a process runs the pipeline, on this machine or another.
 ///
 /// # Errors
 /// When the destination does not answer.
 pub(super) async fn is_running(route: &Route) -> Result<bool> {
     if let Ok(Process::Answers(view)) = control::status(&route.local, route.timing.limits.status).await
-        && !matches!(view.state, State::Standby | State::Stopped)
+        && !matches!(view.state, State::Passive | State::Stopped)
     {
         return Ok(true);
     }
     Seen::read(route).await?.is_run_elsewhere(route, route.timing.limits.long_owner_watch()).await
 }
 
-/// The destination's record of the stream, if it has one, and when it was read.
+/// The destination's record of the pipeline, if it has one, and when it was read.
 pub(super) struct Seen {
     pub(super) record: Option<PipelineRecord>,
     at: Instant,
@@ -97,7 +97,7 @@ impl Seen {
         Ok(Self { record: inspect(route).await?, at: Instant::now() })
     }
 
-    /// Returns whether a process on another machine runs the stream, by watching the record for changes until `watch`
+    /// Returns whether a process on another machine runs the pipeline, by watching the record for changes until `watch`
     /// after it was read. So a wait for a silent source in between counts. To detect a process on this machine, ask its
     /// control socket first.
     pub(super) async fn is_run_elsewhere(&self, route: &Route, watch: Duration) -> Result<bool> {
@@ -116,9 +116,9 @@ impl Seen {
     }
 }
 
-/// Reads the destination's record of the stream, or returns `None` if there is none.
+/// Reads the destination's record of the pipeline, or returns `None` if there is none.
 pub(super) async fn inspect(route: &Route) -> Result<Option<PipelineRecord>> {
-    route.sink.sink.inspect(&route.stream).await
+    route.sink.sink.inspect(&route.id).await
 }
 
 fn next_step(record: &PipelineRecord, extent: &str) -> Plan {
@@ -131,7 +131,7 @@ fn remote_state(record: &PipelineRecord, extent: &str, covered: bool) -> State {
         Plan::Follow if covered => State::Following,
         Plan::Follow => State::CatchingUp,
         Plan::Resync { generation } => Phase::of_resync(generation).0.into(),
-        Plan::Pin { .. } | Plan::Load { .. } => State::Snapshot,
+        Plan::Begin { .. } | Plan::Load { .. } => State::Snapshot,
     }
 }
 
@@ -171,12 +171,12 @@ mod tests {
 
     use super::*;
 
-    fn record(marks: &[(&str, Position)]) -> PipelineRecord {
+    fn record(entries: &[(&str, Position)]) -> PipelineRecord {
         let mut checkpoint: Checkpoint =
-            marks.iter().map(|(name, position)| (PartitionId::new(*name), position.clone())).collect();
+            entries.iter().map(|(name, position)| (PartitionId::new(*name), position.clone())).collect();
         checkpoint.advance(&plan::scope("all"), &Position::End);
         PipelineRecord {
-            lanes: vec![LaneRecord { epoch: 4, number: 9, heartbeat: 0, checkpoint }],
+            lanes: vec![LaneRecord { epoch: 4, number: 9, keepalive: 0, checkpoint }],
             ..PipelineRecord::new(
                 Owner("us".into()),
                 Scope { layout: String::new(), extent: "all".into(), lanes: 1, history: None },
@@ -187,15 +187,15 @@ mod tests {
     #[test]
     fn records_show_whether_the_copy_is_complete_and_current() {
         let head: Checkpoint = [(PartitionId::new("p"), Position::at("2"))].into_iter().collect();
-        let marks = |snapshot: Position, at: &str| {
+        let entries = |snapshot: Position, at: &str| {
             record(&[("!snapshot/1", snapshot), ("!loaded", Position::End), ("p", Position::at(at))])
         };
         let view = |record: Option<&PipelineRecord>| from_records("s", "all", record, Some(&head));
-        let caught_up = view(Some(&marks(Position::End, "2")));
+        let caught_up = view(Some(&entries(Position::End, "2")));
         assert!(caught_up.consistent);
         assert_eq!((caught_up.lag_seconds, caught_up.epoch), (Some(0.0), 4));
         assert_eq!((caught_up.frontier.as_str(), caught_up.head.as_str()), ("p @2", "p @2"));
-        let behind = view(Some(&marks(Position::End, "1")));
+        let behind = view(Some(&entries(Position::End, "1")));
         assert!(!behind.consistent);
         assert_eq!(behind.lag_seconds, None);
         let unfinished = view(Some(&record(&[("!snapshot/1", Position::Start), ("p", Position::at("2"))])));
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn complete_copy_is_known_while_the_source_is_away() {
-        let view = |marks: &[(&str, Position)]| from_records("s", "all", Some(&record(marks)), None);
+        let view = |entries: &[(&str, Position)]| from_records("s", "all", Some(&record(entries)), None);
         let (walked, begun, at) = (Position::End, Position::Start, ("p", Position::at("2")));
         let settled =
             [("!snapshot/2", walked.clone()), ("!settled/2", walked.clone()), ("!loaded", walked.clone()), at];
@@ -220,11 +220,11 @@ mod tests {
         let resynced = [("!snapshot/3", begun.clone()), ("!sweep/3", begun), ("!loaded", walked.clone())];
         // The source was read to its end, but the copy has not reached the head that was requested after that.
         let mixed = [("!snapshot/1", walked.clone()), ("!loaded", walked)];
-        for marks in [&replaced[..], &copied, &resynced, &mixed] {
-            let half = view(marks);
+        for entries in [&replaced[..], &copied, &resynced, &mixed] {
+            let half = view(entries);
             assert!(
                 !half.was_consistent && half.reasons.to_string().contains("not complete"),
-                "{marks:?}: {}",
+                "{entries:?}: {}",
                 half.reasons
             );
         }

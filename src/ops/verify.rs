@@ -11,7 +11,7 @@ use driftless_engine::clock::RealClock;
 use driftless_engine::diff::compare::Difference;
 use driftless_engine::diff::verify;
 use driftless_engine::plan;
-use driftless_engine::status::Shared;
+use driftless_engine::status::StatusHandle;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -44,7 +44,7 @@ pub async fn verify(config: &Config, pipeline: &Pipeline, repair: bool, show: us
     let frontier = status::inspect(&route).await?.map(|record| record.frontier()).unwrap_or_default();
     let (source, local) = (Arc::clone(&route.source.source), route.local.clone());
     let sides = verify::Sides {
-        stream: route.stream.clone(),
+        pipeline: route.id.clone(),
         mode: route.mode(),
         is_key_value: route.is_cluster(),
         head: Box::new(move || Box::pin(remote_head::head(Arc::clone(&source), local.clone(), frontier.clone()))),
@@ -97,7 +97,7 @@ async fn repair_copy(config: &Config, pipeline: &Pipeline) -> Result<u64> {
     let Some(ownership) = owner::acquire(&route.local)? else {
         return Err(Error::transient(format!(
             "cannot repair {}: another process of this machine runs a pipeline of this name and does not answer; {}",
-            route.stream,
+            route.id,
             route.local.lock_advice()
         )));
     };
@@ -105,7 +105,7 @@ async fn repair_copy(config: &Config, pipeline: &Pipeline) -> Result<u64> {
     let stop = CancellationToken::new();
     let (requests, mut repairs) = mpsc::channel(1);
     let owner = ownership.owner().clone();
-    let shared = Shared::new(&pipeline.name);
+    let shared = StatusHandle::new(&pipeline.name);
     let record = status::inspect(&route).await?;
     let mut work = work::pipeline(&route, config, owner, shared.clone(), stop.clone());
     if record.is_some_and(|record| plan::newest_clone(&[record.frontier()]) > 0) {

@@ -17,7 +17,7 @@ pub enum State {
     /// The process connects to both sides, and claims the pipeline.
     Starting,
     /// Another process owns the pipeline; this one waits.
-    Standby,
+    Passive,
     /// The first copy is under way.
     Snapshot,
     /// The pipeline follows the source, but is behind.
@@ -45,7 +45,7 @@ impl From<Phase> for State {
     fn from(phase: Phase) -> Self {
         match phase {
             Phase::Starting => Self::Starting,
-            Phase::Standby => Self::Standby,
+            Phase::Passive => Self::Passive,
             Phase::Snapshot => Self::Snapshot,
             Phase::CatchingUp => Self::CatchingUp,
             Phase::Following => Self::Following,
@@ -75,7 +75,7 @@ impl std::fmt::Display for State {
 /// The status of one pipeline at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct View {
-    /// Stream name.
+    /// Pipeline name.
     pub name: String,
     /// What the pipeline is doing.
     pub state: State,
@@ -177,10 +177,10 @@ pub struct Views {
 /// `budget` is the lag that the configuration allows.
 pub fn unready(status: &Status, budget: std::time::Duration) -> Option<String> {
     let why = match status.phase {
-        Phase::Standby if status.reason == Some(Reason::AssignedElsewhere) => return None,
+        Phase::Passive if status.reason == Some(Reason::AssignedElsewhere) => return None,
         Phase::Starting => "starting".to_owned(),
         Phase::Stopped => "stopped".to_owned(),
-        Phase::Standby => "standing by while another process owns the pipeline".to_owned(),
+        Phase::Passive => "standing by while another process owns the pipeline".to_owned(),
         Phase::Snapshot => "the initial snapshot is under way".to_owned(),
         Phase::Gap => "resyncing after a gap".to_owned(),
         Phase::CatchingUp | Phase::Following => {
@@ -227,7 +227,7 @@ fn outage(status: &Status) -> Vec<Reason> {
         Phase::Stopped => Vec::new(),
         _ if !status.stall.is_zero() => vec![Reason::DestinationStalled(status.stall.as_secs())],
         _ if status.silence.is_zero() => Vec::new(),
-        Phase::Standby => Vec::new(),
+        Phase::Passive => Vec::new(),
         Phase::CatchingUp | Phase::Following => {
             vec![silent, if status.drained { Reason::Drained } else { Reason::Draining }]
         }
@@ -282,7 +282,7 @@ mod tests {
             (Phase::Following, false, Some(0), Some("not consistent yet")),
             (Phase::Snapshot, false, Some(0), Some("the initial snapshot is under way")),
             (Phase::Gap, true, Some(0), Some("resyncing after a gap")),
-            (Phase::Standby, true, Some(0), Some("standing by while another process owns the pipeline")),
+            (Phase::Passive, true, Some(0), Some("standing by while another process owns the pipeline")),
             (Phase::Stopped, true, Some(0), Some("stopped")),
         ] {
             assert_eq!(unready(&status(phase, consistent, lag), Duration::from_secs(5)).as_deref(), why);
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn lagging_stream_reports_what_the_copy_lacks() {
+    fn lagging_pipeline_reports_what_the_copy_lacks() {
         let behind = |consistent, lag_changes| {
             let status = Status { phase: Phase::CatchingUp, consistent, lag_changes, ..Status::default() };
             View::from(&status).reasons.to_string()

@@ -10,7 +10,7 @@ use driftless_engine::clock::RealClock;
 use driftless_engine::lane::host::ThreadHost;
 use driftless_engine::pipeline::{Keep, Pipeline, Settings};
 use driftless_engine::reason::Reason;
-use driftless_engine::status::{Phase, Shared};
+use driftless_engine::status::{Phase, StatusHandle};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Snapshot};
@@ -28,14 +28,14 @@ pub(super) fn pipeline(
     route: &Route,
     config: &Config,
     owner: Owner,
-    status: Shared,
+    status: StatusHandle,
     stop: CancellationToken,
 ) -> Pipeline {
     let (configured, given) = (&route.pipeline, config.permissions);
     let starts_with_diff = given.starts_with_diff || configured.snapshot == Snapshot::Diff;
     Pipeline {
         settings: Settings {
-            stream: route.stream.clone(),
+            id: route.id.clone(),
             owner,
             scope: route.scope.clone(),
             memory: memory_share(config),
@@ -78,7 +78,7 @@ fn replaced(route: &Route) -> Option<Arc<dyn Keep>> {
 ///
 /// # Errors
 /// Stopped, if told to stop while it waits. Config, if the state directory cannot be used.
-pub(super) async fn own(local: &Local, status: &Shared, stop: &CancellationToken) -> Result<Ownership> {
+pub(super) async fn own(local: &Local, status: &StatusHandle, stop: &CancellationToken) -> Result<Ownership> {
     let mut waits = false;
     loop {
         if let Some(ownership) = owner::acquire(local)? {
@@ -89,13 +89,13 @@ pub(super) async fn own(local: &Local, status: &Shared, stop: &CancellationToken
         }
         if !waits {
             waits = true;
-            let (stream, advice) = (status.get().name, local.lock_advice());
+            let (id, advice) = (status.get().name, local.lock_advice());
             tracing::warn!(
-                pipeline = %stream,
+                pipeline = %id,
                 "another process of this machine runs a pipeline of this name; standing by; {advice}"
             );
             status.update(|status| {
-                status.phase = Phase::Standby;
+                status.phase = Phase::Passive;
                 status.reason = Some(Reason::Locked(advice));
             });
         }

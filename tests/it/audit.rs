@@ -163,11 +163,11 @@ fn uploads_in_the_tail_are_announced_before_their_batch() {
             let mut opened = config.open_source(pipeline).unwrap();
             opened.transform(&(transform as _));
             let source = opened.source;
-            let (pin, pool) = (source.pin().await.unwrap(), Pool::new(4, 1 << 20));
+            let (snapshot_position, pool) = (source.snapshot_position().await.unwrap(), Pool::new(4, 1 << 20));
             let mut upload = event(9);
             upload["event"] = "session.upload".into();
             log.emit(&[events(5..9), vec![upload]].concat());
-            let (mut tail, mut changes) = (source.tail(&pin, &pool).await.unwrap(), 0);
+            let (mut tail, mut changes) = (source.tail(&snapshot_position, &pool).await.unwrap(), 0);
             while changes < 5 {
                 let batch = tail.next().await.unwrap();
                 changes += batch.rows().filter(|row| !row.table.is_pseudo()).count();

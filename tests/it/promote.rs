@@ -95,7 +95,7 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
     running.freeze_between_transactions();
     let other = Site::new(&format!("{name}-b"), &there);
     other.timing("owner_watch=500ms");
-    assert_eq!(other.run("gate", &[]).code, Some(1), "the replica is no live store yet");
+    assert_eq!(other.run("gate", &[]).code, Some(1), "the replica is no live backend yet");
     let refused = other.run("reverse", &[]);
     assert!(refused.code == Some(2) && refused.stderr.contains("still a replica"), "{}", refused.stderr);
     let refused = other.run("promote", &[]);

@@ -16,7 +16,7 @@ fn is_pure(path: &str) -> bool {
         "lane/take.rs",
         "plan.rs",
         "retry.rs",
-        "standby.rs",
+        "passive.rs",
     ];
     const BACKENDS: &[&str] = &[
         "audit.rs",

@@ -6,9 +6,9 @@ use crate::source::Fut;
 /// Entries to remove from the lanes' checkpoints, and entries to advance.
 pub type CheckpointEdit = (Vec<PartitionId>, Vec<(PartitionId, Position)>);
 
-/// Watches the destination of one stream. A destination in use is reported as [`crate::error::Fault::Live`].
+/// Watches the destination of one pipeline. A destination in use is reported as [`crate::error::Fault::Live`].
 pub trait Guard: Send + Sync {
-    /// Checks the destination before a claim. `record` is the destination's record of the stream.
+    /// Checks the destination before a claim. `record` is the destination's record of the pipeline.
     fn before_claim<'a>(&'a self, record: Option<&'a PipelineRecord>) -> Fut<'a, ()>;
 
     /// Checks that the destination was not promoted just before the claim.

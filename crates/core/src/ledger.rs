@@ -1,10 +1,10 @@
-//! The rules that all sinks share: which process owns a stream, and which commit comes next. Pure.
+//! The rules that all sinks share: which process owns a pipeline, and which commit comes next. Pure.
 //!
 //! Each sink reads its own records and passes them to these functions. Then it updates the records with a
 //! compare-and-set. If another process has changed them meanwhile, the sink starts again.
 //!
-//! A stream is divided into *lanes*, and each has a record of its own. Each claim of a lane raises its *epoch*, so that
-//! an earlier owner cannot commit any more.
+//! A pipeline is divided into *lanes*, and each has a record of its own. Each claim of a lane raises its *epoch*, so
+//! that an earlier owner cannot commit any more.
 
 use crate::error::{Error, Result};
 use crate::model::{
@@ -31,7 +31,7 @@ enum LaneState {
 ///
 /// # Errors
 /// Fenced, if another process has claimed the lane, or deleted its record, since the claimer read that record.
-/// Transient, if the claim requires an idle lane, but the owner has committed again. Bug, if the stream does not have
+/// Transient, if the claim requires an idle lane, but the owner has committed again. Bug, if the pipeline does not have
 /// this lane.
 fn admit(claim: &Claim, lane: LaneState) -> Result<()> {
     let refused = |what: &str| format!("cannot {claim}: {what}");
@@ -54,7 +54,7 @@ fn admit(claim: &Claim, lane: LaneState) -> Result<()> {
     }
 }
 
-/// Fails if the claim's layout differs from `layout`, the layout that the sink has recorded for the stream.
+/// Fails if the claim's layout differs from `layout`, the layout that the sink has recorded for the pipeline.
 ///
 /// # Errors
 /// Config, if the layouts differ.
@@ -65,11 +65,11 @@ fn refuse_other_layout(claim: &Claim, layout: &str) -> Result<()> {
     Err(Error::config(format!(
         "cannot claim pipeline {}: the pipeline began as `{layout}`, but is now configured as `{}`; change the \
          configuration back, or give this pipeline another name or another destination",
-        claim.stream, claim.scope.layout
+        claim.pipeline, claim.scope.layout
     )))
 }
 
-/// Fails if `claim` would add a second writer to `place`, a table or prefix to which the streams `writers` write.
+/// Fails if `claim` would add a second writer to `place`, a table or prefix to which the pipelines `writers` write.
 /// Slices of one pipeline may share a place, because each has its own keys.
 ///
 /// # Errors
@@ -77,16 +77,16 @@ fn refuse_other_layout(claim: &Claim, layout: &str) -> Result<()> {
 pub fn refuse_neighbours(claim: &Claim, place: &str, writers: impl IntoIterator<Item: AsRef<str>>) -> Result<()> {
     writers
         .into_iter()
-        .filter(|writer| !Slice::are_siblings(writer.as_ref(), claim.stream.as_str()))
+        .filter(|writer| !Slice::are_siblings(writer.as_ref(), claim.pipeline.as_str()))
         .try_for_each(|writer| refuse_neighbour(claim, place, writer.as_ref()))
 }
 
-/// Fails if `claim` is not for the stream `writer`, which writes to `place`. A claim with [`Claim::foreign`] passes.
+/// Fails if `claim` is not for the pipeline `writer`, which writes to `place`. A claim with [`Claim::foreign`] passes.
 ///
 /// # Errors
-/// Config, with the name of the other stream.
+/// Config, with the name of the other pipeline.
 pub fn refuse_neighbour(claim: &Claim, place: &str, writer: &str) -> Result<()> {
-    if claim.foreign || writer == claim.stream.as_str() {
+    if claim.foreign || writer == claim.pipeline.as_str() {
         return Ok(());
     }
     Err(Error::config(format!(
@@ -95,17 +95,17 @@ pub fn refuse_neighbour(claim: &Claim, place: &str, writer: &str) -> Result<()> 
     )))
 }
 
-/// Fails if a process has claimed any lane of a stream since the caller read the record `seen`. `now` is the current
+/// Fails if a process has claimed any lane of a pipeline since the caller read the record `seen`. `now` is the current
 /// record.
 ///
 /// # Errors
 /// Fenced, if a lane was claimed.
-pub fn refuse_if_claimed(stream: &PipelineId, seen: &PipelineRecord, now: &PipelineRecord) -> Result<()> {
+pub fn refuse_if_claimed(pipeline: &PipelineId, seen: &PipelineRecord, now: &PipelineRecord) -> Result<()> {
     let epochs = |record: &PipelineRecord| record.lanes.iter().map(|lane| lane.epoch).collect::<Vec<_>>();
     if epochs(seen) == epochs(now) {
         return Ok(());
     }
-    Err(Error::fenced(format!("cannot forget pipeline {stream}: another process has claimed it")))
+    Err(Error::fenced(format!("cannot forget pipeline {pipeline}: another process has claimed it")))
 }
 
 /// What a claim changes. A sink only stores this decision, on the condition that its records are still the same.
@@ -148,7 +148,7 @@ impl Takeover {
         }
         let lane = &mut record.lanes[usize::from(claim.lane)];
         let creates = lane.epoch == 0;
-        (lane.epoch, lane.heartbeat) = (lane.epoch.max(record.floor) + 1, 0);
+        (lane.epoch, lane.keepalive) = (lane.epoch.max(record.floor) + 1, 0);
         Ok(Self { lane: lane.clone(), record, creates, resets })
     }
 }
@@ -210,9 +210,9 @@ mod tests {
     use crate::model::{Owner, Scope};
 
     fn claim(lane: u16, lanes: u16, seen_epoch: Option<u64>, seen_commit: Option<u64>) -> Claim {
-        let (stream, owner) = (PipelineId::new("s"), Owner("me".into()));
+        let (pipeline, owner) = (PipelineId::new("s"), Owner("me".into()));
         let scope = Scope { layout: "items".into(), extent: String::new(), lanes, history: None };
-        Claim { stream, lane, owner, scope, seen_epoch, seen_commit, foreign: false }
+        Claim { pipeline, lane, owner, scope, seen_epoch, seen_commit, foreign: false }
     }
 
     #[test]
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn only_slices_of_one_pipeline_and_forced_streams_share_a_place() {
+    fn only_slices_of_one_pipeline_and_forced_pipelines_share_a_place() {
         let cases = [
             ("s", false, &[][..], None),
             ("s", false, &["s"], None),
@@ -281,10 +281,10 @@ mod tests {
             ("s@0", false, &["s"], Some("s")),
             ("s", false, &["s@0"], Some("s@0")),
         ];
-        for (stream, foreign, writers, neighbour) in cases {
-            let claim = Claim { stream: PipelineId::new(stream), foreign, ..claim(0, 1, None, None) };
+        for (pipeline, foreign, writers, neighbour) in cases {
+            let claim = Claim { pipeline: PipelineId::new(pipeline), foreign, ..claim(0, 1, None, None) };
             let refused = refuse_neighbours(&claim, "table t", writers).err();
-            assert_eq!(refused.is_some(), neighbour.is_some(), "{stream} {foreign} {writers:?}");
+            assert_eq!(refused.is_some(), neighbour.is_some(), "{pipeline} {foreign} {writers:?}");
             if let (Some(error), Some(neighbour)) = (refused, neighbour) {
                 assert_eq!(error.fault(), Fault::Config);
                 assert!(error.to_string().contains(&format!("table t belongs to pipeline {neighbour};")), "{error}");

@@ -1,8 +1,8 @@
 //! The contract of a sink, the side into which driftless copies.
 //!
-//! The sink records the progress of a pipeline as a *stream*. A stream is divided into *lanes* by a hash of the key.
-//! Each lane commits its changes together with its own checkpoint. The sink's record of a lane has an *epoch*, which
-//! each claim raises. The owner of an earlier epoch cannot commit any more.
+//! The sink records the progress of a pipeline as a *pipeline*. A pipeline is divided into *lanes* by a hash of the
+//! key. Each lane commits its changes together with its own checkpoint. The sink's record of a lane has an *epoch*,
+//! which each claim raises. The owner of an earlier epoch cannot commit any more.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::model::{Changes, Claim, Commit, Finding, LaneRecord, PipelineId, Pipe
 use crate::source::Fut;
 use crate::store::Store;
 
-/// The limits of one commit in a sink. The engine reads them once for each claim of a stream.
+/// The limits of one commit in a sink. The engine reads them once for each claim of a pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Largest number of changes in one commit.
@@ -25,7 +25,7 @@ pub struct Limits {
     pub in_flight: usize,
 }
 
-/// Controls a sink: claims lanes, creates tables and manages the records of streams.
+/// Controls a sink: claims lanes, creates tables and manages the records of pipelines.
 pub trait Sink: Send + Sync {
     /// Returns the limits of one commit. Call it after the first claim of a lane, because some sinks learn their limits
     /// from the server during that claim.
@@ -36,8 +36,8 @@ pub trait Sink: Send + Sync {
     /// journal, because such a source has no current rows.
     fn attach_source(&self, _source: &Arc<dyn Store>) {}
 
-    /// Reads the sink's record of a stream, or `None` if there is none. Claims nothing and creates nothing.
-    fn inspect<'a>(&'a self, stream: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>>;
+    /// Reads the sink's record of a pipeline, or `None` if there is none. Claims nothing and creates nothing.
+    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>>;
 
     /// Claims one lane for a new owner, in one step: loads the lane's record and raises its epoch, so that the previous
     /// owner can no longer commit. Creates driftless' own tables and the layout's schema if they are missing. On
@@ -47,13 +47,13 @@ pub trait Sink: Send + Sync {
     /// remain, the sink adds [`crate::model::CheckpointEntry::Replaced`] to the checkpoint of each lane.
     fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)>;
 
-    /// Sends a heartbeat, which shows that a lane's owner is alive while it commits nothing. Has an effect only if
-    /// `epoch` is the lane's current epoch. A heartbeat must not wait for, or delay, any call of `stage`, `commit` or
+    /// Sends a keepalive, which shows that a lane's owner is alive while it commits nothing. Has an effect only if
+    /// `epoch` is the lane's current epoch. A keepalive must not wait for, or delay, any call of `stage`, `commit` or
     /// `claim`. The future may be dropped at any time.
     ///
-    /// The engine ignores the result, because only commits check who owns a lane. A sink may ignore heartbeats if the
+    /// The engine ignores the result, because only commits check who owns a lane. A sink may ignore keepalives if the
     /// owner's open transaction blocks every claim.
-    fn heartbeat<'a>(&'a self, _stream: &'a PipelineId, _lane: u16, _epoch: u64) -> Fut<'a, ()> {
+    fn keepalive<'a>(&'a self, _pipeline: &'a PipelineId, _lane: u16, _epoch: u64) -> Fut<'a, ()> {
         Box::pin(async { Ok(()) })
     }
 
@@ -86,13 +86,13 @@ pub trait Sink: Send + Sync {
         Box::pin(async { Ok(()) })
     }
 
-    /// Removes the sink's record of a stream that has ended for good. The data stays. Harmless if the stream is
+    /// Removes the sink's record of a pipeline that has ended for good. The data stays. Harmless if the pipeline is
     /// unknown. With the last record, the sink also removes driftless' own tables, unless that could harm another
-    /// stream that is just starting.
+    /// pipeline that is just starting.
     ///
     /// `seen` is the record that the caller has read. If any lane was claimed since then, nothing is removed and the
     /// error is [`crate::error::Fault::Fenced`]. This check and the removal are one step.
-    fn forget<'a>(&'a self, stream: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()>;
+    fn forget<'a>(&'a self, pipeline: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()>;
 }
 
 /// Writes the data of one lane to a sink. There is no other way to write data to a sink.

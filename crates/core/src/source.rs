@@ -28,12 +28,12 @@ pub trait Source: Send + Sync {
     /// Pins the source: reads its head, and makes the source keep its history after that head. A database creates the
     /// publication and the slot if they are missing or unusable. The setting `manage` can forbid that. On return, the
     /// source's [`crate::store::Store`] shows everything up to the pin. [`Source::tail`] brings everything after it.
-    fn pin(&self) -> Fut<'_, Checkpoint>;
+    fn snapshot_position(&self) -> Fut<'_, Checkpoint>;
 
-    /// Pins the source again, for a stream that was pinned before. Works like [`Source::pin`], but leaves out new
-    /// tables that the source cannot stream until an operator acts. [`Source::problem`] reports these tables.
-    fn repin(&self) -> Fut<'_, Checkpoint> {
-        self.pin()
+    /// Pins the source again, for a stream that was pinned before. Works like [`Source::snapshot_position`], but leaves
+    /// out new tables that the source cannot stream until an operator acts. [`Source::problem`] reports these tables.
+    fn resync_position(&self) -> Fut<'_, Checkpoint> {
+        self.snapshot_position()
     }
 
     /// Returns the start of the history that the source still keeps for this pipeline, or `None` if the source cannot

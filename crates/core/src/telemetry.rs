@@ -36,9 +36,9 @@ pub mod names {
     pub const WALK_ROWS: &str = "driftless_walk_rows";
     /// Rows that were missing, different or extra, and were repaired.
     pub const REPAIRED: &str = "driftless_repaired_rows_total";
-    /// Bytes of log that a source keeps for the stream.
+    /// Bytes of log that a source keeps for the pipeline.
     pub const RETAINED: &str = "driftless_source_retained_bytes";
-    /// Bytes of log that a source may still write before it invalidates the stream's replication slot.
+    /// Bytes of log that a source may still write before it invalidates the pipeline's replication slot.
     pub const RETAINED_SAFE: &str = "driftless_source_safe_bytes";
     /// 1 for the `wal_status` of the slot, 0 for the others; label `status`.
     pub const WAL_STATUS: &str = "driftless_source_wal_status";
@@ -57,7 +57,7 @@ pub mod names {
     /// Shards of a source that are being read.
     pub const SHARDS_READ: &str = "driftless_shards_read";
     /// Requests that a change stream refused because a shard got too many of them.
-    pub const STREAM_REFUSED: &str = "driftless_stream_refused_total";
+    pub const STREAM_REFUSED: &str = "driftless_pipeline_refused_total";
     /// Full listings of a pipeline's objects that have succeeded.
     pub const LISTINGS: &str = "driftless_listings_total";
     /// Objects, such as session recordings, that were overwritten at the source. Counted by the last full listing.
@@ -67,23 +67,23 @@ pub mod names {
 }
 
 /// Counts changes or rows that a filter left out of the copy.
-pub fn left_out(stream: &str, why: &'static str, count: u64) {
-    counter!(names::LEFT_OUT, "pipeline" => stream.to_owned(), "why" => why).increment(count);
+pub fn left_out(pipeline: &str, why: &'static str, count: u64) {
+    counter!(names::LEFT_OUT, "pipeline" => pipeline.to_owned(), "why" => why).increment(count);
 }
 
 /// Reports that an item is left out because the destination cannot hold it. If `should_log` is true, also logs the
 /// item's name and the reason.
-pub fn unstorable(stream: &str, why: &'static str, (item, what): (&str, &str), should_log: bool) {
-    left_out(stream, why, 1);
+pub fn unstorable(pipeline: &str, why: &'static str, (item, what): (&str, &str), should_log: bool) {
+    left_out(pipeline, why, 1);
     if should_log {
-        tracing::warn!(pipeline = stream, item, "an item of the source is left out of the replica: {what}");
+        tracing::warn!(pipeline, item, "an item of the source is left out of the replica: {what}");
     }
 }
 
 /// Warns that a filter left out keys of an unknown class. Called once for each `family`, the keys' first component.
-pub fn unknown_family(stream: &str, family: &str) {
+pub fn unknown_family(pipeline: &str, family: &str) {
     tracing::warn!(
-        pipeline = stream,
+        pipeline,
         family,
         "the filter's profile leaves out items whose key prefix this version of driftless does not know; to copy them, \
          add their prefix to `include`"
@@ -91,9 +91,6 @@ pub fn unknown_family(stream: &str, family: &str) {
 }
 
 /// Warns that a filter left out an item because a field of it could not be masked. Called once.
-pub fn not_json(stream: &str) {
-    tracing::warn!(
-        pipeline = stream,
-        "cannot change a field in a value that is not JSON; the filter leaves such items out"
-    );
+pub fn not_json(pipeline: &str) {
+    tracing::warn!(pipeline, "cannot change a field in a value that is not JSON; the filter leaves such items out");
 }

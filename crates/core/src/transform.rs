@@ -84,12 +84,12 @@ impl Source for Transformed<Arc<dyn Source>> {
         self.inner.head()
     }
 
-    fn pin(&self) -> Fut<'_, Checkpoint> {
-        self.inner.pin()
+    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+        self.inner.snapshot_position()
     }
 
-    fn repin(&self) -> Fut<'_, Checkpoint> {
-        self.inner.repin()
+    fn resync_position(&self) -> Fut<'_, Checkpoint> {
+        self.inner.resync_position()
     }
 
     fn kept(&self) -> Fut<'_, Option<Checkpoint>> {
@@ -176,7 +176,7 @@ impl Store for Transformed<Arc<dyn Store>> {
                     page.end_with_last_change(behind);
                     return Ok(page);
                 }
-                page.unmark();
+                page.clear_resume_points();
                 fill = fill.max(PAGE_BYTES);
             }
         })

@@ -48,16 +48,16 @@ impl Change {
 
     /// Requires that the item does not exist.
     pub fn require_absent(&mut self) {
-        let short = self.name(ledger::STREAM);
+        let short = self.name(ledger::PIPELINE);
         self.conditions.push(format!("attribute_not_exists({short})"));
     }
 
     /// Requires that the item does not exist, or that the attribute `name` equals one of `texts`.
     pub fn require_absent_or(&mut self, name: &str, texts: &[&str]) {
-        let (stream, short) = (self.name(ledger::STREAM), self.name(name));
+        let (pipeline, short) = (self.name(ledger::PIPELINE), self.name(name));
         let values: Vec<String> = (0..texts.len()).map(|index| format!(":or{index}")).collect();
         self.values.extend(values.iter().cloned().zip(texts.iter().map(|text| ledger::s(text))));
-        self.conditions.push(format!("(attribute_not_exists({stream}) OR {short} IN ({}))", values.join(", ")));
+        self.conditions.push(format!("(attribute_not_exists({pipeline}) OR {short} IN ({}))", values.join(", ")));
     }
 
     /// Returns the change as an action of a transaction on `table`. If a condition does not hold, DynamoDB's error

@@ -8,7 +8,7 @@ use crate::cut::MAX_KEYS;
 use crate::describe::{Described, describe, expiry};
 use crate::item::EXPIRES;
 use crate::options::{Options, Role};
-use crate::read::Reader;
+use crate::read::TableReader;
 use crate::store::refuse_unless_teleport;
 use crate::stream::{
     Streams, {self},
@@ -83,7 +83,7 @@ async fn check_table(access: &Access, table: &Described, found: &mut Vec<Finding
 
 /// Tries to read the table. Returns false only if the table has Teleport's layout but no Teleport items.
 async fn may_read(access: &Access) -> Result<bool> {
-    let reader = Reader::new(access);
+    let reader = TableReader::new(access);
     match access.options().layout {
         Layout::Raw => reader.scan(0, 1, None, 1).await.map(|_| true),
         Layout::Cluster => reader.has_teleport_items().await,

@@ -1,5 +1,5 @@
-//! Changes a stream's records in the checkpoint table. Each change is one transaction. [`super::ledger`] describes the
-//! records, and [`driftless_core::conditional`] decides what changes.
+//! Changes a pipeline's records in the checkpoint table. Each change is one transaction. [`super::ledger`] describes
+//! the records, and [`driftless_core::conditional`] decides what changes.
 //!
 //! The positions are in the checkpoint table, so they remain if an operator deletes the data table or restores it from
 //! a backup. A claim detects this by the data table's id: DynamoDB gives a new table a new id, even under the same
@@ -9,7 +9,7 @@
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::operation::transact_write_items::TransactWriteItemsError;
 use aws_sdk_dynamodb::types::{AttributeValue, Delete, TransactWriteItem};
-use driftless_core::conditional::{Claimed, StoredStream};
+use driftless_core::conditional::{Claimed, StoredPipeline};
 use driftless_core::control::ControlStore;
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::Takeover;
@@ -27,12 +27,12 @@ use crate::txn::incomplete;
 use crate::writer::DynamoLane;
 
 /// Claims a lane. Returns `None` if another process has changed a record since it was read. `table_id` is the id of the
-/// data table. If a removed stream has left its reservation of the data table behind, `holder` names that stream.
+/// data table. If a removed pipeline has left its reservation of the data table behind, `holder` names that pipeline.
 pub async fn claim(
     access: &Access,
     claim: &Claim,
     takeover: &Takeover,
-    stored: Option<StoredStream<Own>>,
+    stored: Option<StoredPipeline<Own>>,
     table_id: String,
     holder: Option<String>,
 ) -> Result<Option<Claimed<DynamoLane>>> {
@@ -43,10 +43,10 @@ pub async fn claim(
     };
     let mut actions = Vec::new();
     if let Some(stored) = stored.as_ref().filter(|_| takeover.resets) {
-        actions = end_lanes(access, &claim.stream, stored, claim.seen_commit.is_some())?;
+        actions = end_lanes(access, &claim.pipeline, stored, claim.seen_commit.is_some())?;
     }
     let version = stored.as_ref().map_or(0, |stored| stored.own.version) + 1;
-    let mut manifest = Change::of(ledger::key(claim.stream.as_str(), ledger::MAIN));
+    let mut manifest = Change::of(ledger::key(claim.pipeline.as_str(), ledger::MAIN));
     manifest.set(ledger::JSON, s(&takeover.record.manifest()));
     manifest.set("TableId", s(&table_id));
     manifest.set("Division", s(&division));
@@ -58,18 +58,18 @@ pub async fn claim(
     actions.push(manifest.action(&access.options().checkpoints)?);
     actions.push(lane_record(access, claim, takeover, &division)?);
     if !takeover.record.foreign {
-        actions.push(reserve(access, &claim.stream, holder.as_deref())?);
+        actions.push(reserve(access, &claim.pipeline, holder.as_deref())?);
     }
     if !write(access, &claim.to_string(), actions).await? {
         return Ok(None);
     }
-    let lane = inspect::lane(access, &claim.stream, &division, claim.lane).await?;
+    let lane = inspect::lane(access, &claim.pipeline, &division, claim.lane).await?;
     let lane = lane.filter(|lane| lane.epoch == takeover.lane.epoch);
     let lane = lane.ok_or_else(|| Error::fenced(format!("cannot {claim}: another process has claimed the lane")))?;
-    if let Some(StoredStream { own, .. }) = stored {
+    if let Some(StoredPipeline { own, .. }) = stored {
         // Ignore a failure. Old records do no harm, because their names are never used again.
         let old = if takeover.resets { &own.records[..] } else { &[] };
-        remove(access, &claim.stream, own.leftovers.iter().chain(old)).await.unwrap_or_default();
+        remove(access, &claim.pipeline, own.leftovers.iter().chain(old)).await.unwrap_or_default();
     }
     let record = lane.record();
     let positions = super::writer::Positions::of(&record, &lane);
@@ -78,7 +78,7 @@ pub async fn claim(
 
 /// Builds the action that raises the epoch of the claimed lane, or creates the lane's record.
 fn lane_record(access: &Access, claim: &Claim, takeover: &Takeover, division: &str) -> Result<TransactWriteItem> {
-    let mut lane = Change::of(ledger::key(claim.stream.as_str(), &ledger::lane(division, claim.lane)));
+    let mut lane = Change::of(ledger::key(claim.pipeline.as_str(), &ledger::lane(division, claim.lane)));
     lane.set("Epoch", n(takeover.lane.epoch));
     if takeover.creates {
         let start = takeover.lane.checkpoint.iter().map(|(name, at)| (name.clone(), Some(at.clone())));
@@ -98,8 +98,8 @@ fn lane_record(access: &Access, claim: &Claim, takeover: &Takeover, division: &s
 /// unchanged. If `must_be_idle` is set, the lane's commit number must be unchanged, too.
 fn end_lanes(
     access: &Access,
-    stream: &PipelineId,
-    stored: &StoredStream<Own>,
+    pipeline: &PipelineId,
+    stored: &StoredPipeline<Own>,
     must_be_idle: bool,
 ) -> Result<Vec<TransactWriteItem>> {
     let claimed = (0..).zip(&stored.record.lanes).filter(|(_, lane)| lane.epoch > 0);
@@ -107,17 +107,17 @@ fn end_lanes(
         let record = ledger::lane(&stored.own.division, number);
         let mut same = vec![("Epoch", n(lane.epoch))];
         same.extend(must_be_idle.then(|| ("Number", n(lane.number))));
-        delete(access, stream.as_str(), &record, &same)
+        delete(access, pipeline.as_str(), &record, &same)
     };
     claimed.map(end).collect()
 }
 
 /// Builds the action that deletes a record, if its attributes have the values in `same`.
-fn delete(access: &Access, stream: &str, record: &str, same: &[(&str, AttributeValue)]) -> Result<TransactWriteItem> {
+fn delete(access: &Access, pipeline: &str, record: &str, same: &[(&str, AttributeValue)]) -> Result<TransactWriteItem> {
     let conditions: Vec<_> = same.iter().map(|(name, _)| format!("#{name} = :{name}")).collect();
     let mut delete = Delete::builder()
         .table_name(&access.options().checkpoints)
-        .set_key(Some(ledger::key(stream, record)))
+        .set_key(Some(ledger::key(pipeline, record)))
         .condition_expression(conditions.join(" AND "));
     for (name, value) in same {
         delete = delete
@@ -127,26 +127,26 @@ fn delete(access: &Access, stream: &str, record: &str, same: &[(&str, AttributeV
     Ok(TransactWriteItem::builder().delete(delete.build().map_err(|_| incomplete())?).build())
 }
 
-/// Builds the action that reserves the data table for the pipeline of `stream`. If a removed stream has left its
-/// reservation behind, `holder` names that stream, and the action takes over the reservation.
-fn reserve(access: &Access, stream: &PipelineId, holder: Option<&str>) -> Result<TransactWriteItem> {
+/// Builds the action that reserves the data table for the pipeline of `pipeline`. If a removed pipeline has left its
+/// reservation behind, `holder` names that pipeline, and the action takes over the reservation.
+fn reserve(access: &Access, pipeline: &PipelineId, holder: Option<&str>) -> Result<TransactWriteItem> {
     let mut held = Change::of(ledger::key(ledger::RESERVED, access.table()));
-    let pipeline = Slice::pipeline(stream.as_str());
-    held.set("By", s(pipeline));
-    held.require_absent_or("By", &[pipeline, holder.unwrap_or(pipeline)]);
+    let name = Slice::pipeline(pipeline.as_str());
+    held.set("By", s(name));
+    held.require_absent_or("By", &[name, holder.unwrap_or(name)]);
     held.action(&access.options().checkpoints)
 }
 
-/// Writes the data table's `id` into the record of `stream`, unless the record already has one. The id is missing if
-/// the stream was claimed before the table existed.
-pub async fn note_table(access: &Access, stream: &PipelineId, id: &str) -> Result<()> {
-    let mut record = Change::of(ledger::key(stream.as_str(), ledger::MAIN));
+/// Writes the data table's `id` into the record of `pipeline`, unless the record already has one. The id is missing if
+/// the pipeline was claimed before the table existed.
+pub async fn note_table(access: &Access, pipeline: &PipelineId, id: &str) -> Result<()> {
+    let mut record = Change::of(ledger::key(pipeline.as_str(), ledger::MAIN));
     record.set("TableId", s(id));
 
     record.require("TableId", s(""));
     // If a condition does not hold, another claim has already recorded the id.
     let action = record.action(&access.options().checkpoints)?;
-    write(access, &format!("record which table pipeline {stream} writes to"), vec![action]).await.map(drop)
+    write(access, &format!("record which table pipeline {pipeline} writes to"), vec![action]).await.map(drop)
 }
 
 /// Runs the transaction `actions`. Returns false if DynamoDB refused it for a failed condition or a transient cause,
@@ -169,26 +169,31 @@ async fn write(access: &Access, attempt: &str, actions: Vec<TransactWriteItem>) 
     }
 }
 
-async fn remove(access: &Access, stream: &PipelineId, records: impl Iterator<Item = &String>) -> Result<()> {
+async fn remove(access: &Access, pipeline: &PipelineId, records: impl Iterator<Item = &String>) -> Result<()> {
     for record in records {
-        let (table, key) = (&access.options().checkpoints, ledger::key(stream.as_str(), record));
+        let (table, key) = (&access.options().checkpoints, ledger::key(pipeline.as_str(), record));
         let delete = |client: Client| client.delete_item().table_name(table).set_key(Some(key.clone())).send();
         access.send("delete old checkpoint records", delete).await?;
     }
     Ok(())
 }
 
-/// Increments the heartbeat counter of the lane `number`. Takes the lane's epoch from `stored`.
-pub async fn heartbeat(access: &Access, stream: &PipelineId, number: u16, stored: &StoredStream<Own>) -> Result<()> {
+/// Increments the keepalive counter of the lane `number`. Takes the lane's epoch from `stored`.
+pub async fn keepalive(
+    access: &Access,
+    pipeline: &PipelineId,
+    number: u16,
+    stored: &StoredPipeline<Own>,
+) -> Result<()> {
     let Some(lane) = stored.record.lanes.get(usize::from(number)) else { return Ok(()) };
     let answer = access
         .client()
         .await?
         .update_item()
         .table_name(&access.options().checkpoints)
-        .set_key(Some(ledger::key(stream.as_str(), &ledger::heartbeat(&stored.own.division, number))))
+        .set_key(Some(ledger::key(pipeline.as_str(), &ledger::keepalive(&stored.own.division, number))))
         .update_expression("SET #epoch = :epoch ADD #count :one")
-        // A late heartbeat of an older epoch must not count for a newer epoch.
+        // A late keepalive of an older epoch must not count for a newer epoch.
         .condition_expression("attribute_not_exists(#epoch) OR #epoch <= :epoch")
         .expression_attribute_names("#epoch", "Epoch")
         .expression_attribute_names("#count", "Count")
@@ -199,32 +204,33 @@ pub async fn heartbeat(access: &Access, stream: &PipelineId, number: u16, stored
     match answer {
         Ok(_) => Ok(()),
         Err(error) if cause(&error) == Cause::ConditionFailed => Ok(()),
-        Err(error) => Err(access.fault(&format!("send a heartbeat for lane {number} of pipeline {stream}"), &error)),
+        Err(error) => Err(access.fault(&format!("send a keepalive for lane {number} of pipeline {pipeline}"), &error)),
     }
 }
 
-/// Deletes the records of a stream. Returns false if the stream was claimed since `stored` was read.
-pub async fn forget(access: &Access, stream: &PipelineId, stored: &StoredStream<Own>) -> Result<bool> {
-    let mut actions = end_lanes(access, stream, stored, false)?;
-    actions.push(delete(access, stream.as_str(), ledger::MAIN, &[("Version", n(stored.own.version))])?);
+/// Deletes the records of a pipeline. Returns false if the pipeline was claimed since `stored` was read.
+pub async fn forget(access: &Access, pipeline: &PipelineId, stored: &StoredPipeline<Own>) -> Result<bool> {
+    let mut actions = end_lanes(access, pipeline, stored, false)?;
+    actions.push(delete(access, pipeline.as_str(), ledger::MAIN, &[("Version", n(stored.own.version))])?);
     if !stored.record.foreign {
-        actions.push(release(access, stream)?);
+        actions.push(release(access, pipeline)?);
     }
-    let is_gone = write(access, &format!("forget pipeline {stream}"), actions).await?;
+    let is_gone = write(access, &format!("forget pipeline {pipeline}"), actions).await?;
     if is_gone {
-        remove(access, stream, stored.own.leftovers.iter().chain(&stored.own.records)).await?;
+        remove(access, pipeline, stored.own.leftovers.iter().chain(&stored.own.records)).await?;
     }
     Ok(is_gone)
 }
 
-/// Builds the action that ends the reservation of the data table by `stream`, so that another stream may write to it.
-fn release(access: &Access, stream: &PipelineId) -> Result<TransactWriteItem> {
+/// Builds the action that ends the reservation of the data table by `pipeline`, so that another pipeline may write to
+/// it.
+fn release(access: &Access, pipeline: &PipelineId) -> Result<TransactWriteItem> {
     let held = Delete::builder()
         .table_name(&access.options().checkpoints)
         .set_key(Some(ledger::key(ledger::RESERVED, access.table())))
-        .condition_expression("attribute_not_exists(#by) OR #by = :stream")
+        .condition_expression("attribute_not_exists(#by) OR #by = :pipeline")
         .expression_attribute_names("#by", "By")
-        .expression_attribute_values(":stream", s(Slice::pipeline(stream.as_str())))
+        .expression_attribute_values(":pipeline", s(Slice::pipeline(pipeline.as_str())))
         .build()
         .map_err(|_| incomplete())?;
     Ok(TransactWriteItem::builder().delete(held).build())

@@ -22,7 +22,7 @@ use crate::describe::{
 };
 use crate::fault::{Cause, cause};
 use crate::ledger::{
-    RECORD, STREAM, {self},
+    PIPELINE, RECORD, {self},
 };
 use crate::shape::{Index, MaxThroughput, Part, Shape};
 
@@ -34,7 +34,7 @@ const POLL_PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::
 
 fn checkpoint_shape() -> Shape {
     let text = |name: &str| Part { name: name.to_owned(), kind: 'S' };
-    Shape { hash: text(STREAM), range: Some(text(RECORD)), expiry: None, stream: None, ..Shape::teleport(None) }
+    Shape { hash: text(PIPELINE), range: Some(text(RECORD)), expiry: None, stream: None, ..Shape::teleport(None) }
 }
 
 /// Returns the description of the checkpoint table, if the table exists.

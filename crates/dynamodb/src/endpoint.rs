@@ -40,8 +40,8 @@ pub(crate) fn sink(settings: &Options, pipeline: &PipelineOptions<'_>) -> SinkEn
 }
 
 fn access(settings: &Options, pipeline: &PipelineOptions<'_>, role: Role, readers: u32) -> Access {
-    let (stream, manage_stream) = (pipeline.name.to_owned(), pipeline.manage.stream);
-    Access::new(&Options { stream, role, readers, manage_stream, ..settings.clone() })
+    let (pipeline, manage_stream) = (pipeline.name.to_owned(), pipeline.manage.stream);
+    Access::new(&Options { pipeline, role, readers, manage_stream, ..settings.clone() })
 }
 
 fn place(settings: &Options) -> String {

@@ -1,4 +1,4 @@
-//! Reads the records of streams from the checkpoint table, see [`super::ledger`].
+//! Reads the records of pipelines from the checkpoint table, see [`super::ledger`].
 //!
 //! A read outside a transaction, even a consistent read, may see only a part of a concurrent commit. So a claim first
 //! raises the lane's epoch, which fences off all older commits. Then the claim reads the lane's own item and the
@@ -6,7 +6,7 @@
 
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::types::{Get, TransactGetItem};
-use driftless_core::conditional::{CONFLICTS, Neighbours, StoredStream};
+use driftless_core::conditional::{CONFLICTS, Neighbours, StoredPipeline};
 use driftless_core::error::Result;
 use driftless_core::model::PipelineId;
 
@@ -15,13 +15,13 @@ use crate::connect::Access;
 use crate::create;
 use crate::fault::{Cause, cause};
 use crate::ledger::{
-    Lane, Own, SLOTS, s, {self},
+    Own, SLOTS, StoredLane, s, {self},
 };
 use crate::txn::incomplete;
 
-/// Reads everything that is stored about `stream`; `None` if there is nothing.
-pub async fn read(access: &Access, stream: &PipelineId) -> Result<Option<StoredStream<Own>>> {
-    let attempt = format!("read the record of pipeline {stream}");
+/// Reads everything that is stored about `pipeline`; `None` if there is nothing.
+pub async fn read(access: &Access, pipeline: &PipelineId) -> Result<Option<StoredPipeline<Own>>> {
+    let attempt = format!("read the record of pipeline {pipeline}");
     let (mut items, mut start) = (Vec::new(), None::<Attributes>);
     loop {
         let query = |client: Client| {
@@ -29,9 +29,9 @@ pub async fn read(access: &Access, stream: &PipelineId) -> Result<Option<StoredS
                 .query()
                 .table_name(&access.options().checkpoints)
                 .consistent_read(true)
-                .key_condition_expression("#stream = :stream")
-                .expression_attribute_names("#stream", ledger::STREAM)
-                .expression_attribute_values(":stream", s(stream.as_str()))
+                .key_condition_expression("#pipeline = :pipeline")
+                .expression_attribute_names("#pipeline", ledger::PIPELINE)
+                .expression_attribute_values(":pipeline", s(pipeline.as_str()))
                 .set_exclusive_start_key(start.clone())
                 .send()
         };
@@ -49,13 +49,13 @@ pub async fn read(access: &Access, stream: &PipelineId) -> Result<Option<StoredS
 }
 
 /// Reads the records of the lane `number` in one transaction. Returns the lane, or `None` if it has no record.
-pub async fn lane(access: &Access, stream: &PipelineId, division: &str, number: u16) -> Result<Option<Lane>> {
-    let mut records = vec![ledger::lane(division, number), ledger::heartbeat(division, number)];
+pub async fn lane(access: &Access, pipeline: &PipelineId, division: &str, number: u16) -> Result<Option<StoredLane>> {
+    let mut records = vec![ledger::lane(division, number), ledger::keepalive(division, number)];
     records.extend((0..SLOTS).map(|slot| ledger::at(division, number, slot)));
 
     let get = |record: &String| {
         let get = Get::builder().table_name(&access.options().checkpoints);
-        let get = get.set_key(Some(ledger::key(stream.as_str(), record))).build().map_err(|_| incomplete())?;
+        let get = get.set_key(Some(ledger::key(pipeline.as_str(), record))).build().map_err(|_| incomplete())?;
         Ok(TransactGetItem::builder().get(get).build())
     };
     let gets = records.iter().map(get).collect::<Result<Vec<_>>>()?;
@@ -66,22 +66,22 @@ pub async fn lane(access: &Access, stream: &PipelineId, division: &str, number: 
         |answer| matches!(answer, Ok(Err(error)) if cause(error) == Cause::Canceled),
     );
     let answer =
-        answer.await?.map_err(|error| access.fault(&format!("read lane {number} of pipeline {stream}"), &error))?;
+        answer.await?.map_err(|error| access.fault(&format!("read lane {number} of pipeline {pipeline}"), &error))?;
     let mut items = answer.responses.unwrap_or_default().into_iter().map(|part| part.item);
-    let (found, heartbeat) = (items.next().flatten(), items.next().flatten());
+    let (found, keepalive) = (items.next().flatten(), items.next().flatten());
     let Some(found) = found else { return Ok(None) };
-    let mut lane = Lane::read(&found)?;
+    let mut lane = StoredLane::read(&found)?;
     for (slot, item) in items.enumerate().filter_map(|(slot, item)| Some((slot, item?))) {
         lane.slots.insert(slot, ledger::read_positions(&item)?);
     }
-    lane.heartbeat = heartbeat.map(|heartbeat| Lane::read_heartbeat(&heartbeat)).transpose()?.unwrap_or_default();
+    lane.keepalive = keepalive.map(|keepalive| StoredLane::read_keepalive(&keepalive)).transpose()?.unwrap_or_default();
     Ok(Some(lane))
 }
 
-/// Finds the other streams that write to the same table as `stream`. [`Neighbours::proof`] names the stream that has
-/// reserved the table, if any. That stream may have no record, if an operator has deleted the record by hand.
-pub async fn neighbours(access: &Access, stream: &PipelineId) -> Result<Neighbours<Option<String>>> {
-    let mut found = Neighbours { streams: Vec::new(), proof: None };
+/// Finds the other pipelines that write to the same table as `pipeline`. [`Neighbours::proof`] names the pipeline that
+/// has reserved the table, if any. That pipeline may have no record, if an operator has deleted the record by hand.
+pub async fn neighbours(access: &Access, pipeline: &PipelineId) -> Result<Neighbours<Option<String>>> {
+    let mut found = Neighbours { pipelines: Vec::new(), proof: None };
     if create::find_checkpoint_table(access).await?.is_none() {
         return Ok(found);
     }
@@ -92,9 +92,9 @@ pub async fn neighbours(access: &Access, stream: &PipelineId) -> Result<Neighbou
                 .scan()
                 .table_name(&access.options().checkpoints)
                 .consistent_read(true)
-                .filter_expression("#record = :one OR #stream = :held")
+                .filter_expression("#record = :one OR #pipeline = :held")
                 .expression_attribute_names("#record", ledger::RECORD)
-                .expression_attribute_names("#stream", ledger::STREAM)
+                .expression_attribute_names("#pipeline", ledger::PIPELINE)
                 .expression_attribute_values(":one", s(ledger::MAIN))
                 .expression_attribute_values(":held", s(ledger::RESERVED))
                 .set_exclusive_start_key(start.clone())
@@ -103,7 +103,7 @@ pub async fn neighbours(access: &Access, stream: &PipelineId) -> Result<Neighbou
         let answer = access.send("read the records of all pipelines", scan).await?;
         for item in answer.items() {
             let text = |name| item.get(name).and_then(|text| text.as_s().ok()).map_or("", String::as_str);
-            let name = text(ledger::STREAM);
+            let name = text(ledger::PIPELINE);
             if name.starts_with('!') {
                 // The filter also finds the marker `UNFINISHED` of a table that is named `manifest`.
                 if name == ledger::RESERVED && text(ledger::RECORD) == access.table() {
@@ -112,8 +112,8 @@ pub async fn neighbours(access: &Access, stream: &PipelineId) -> Result<Neighbou
                 continue;
             }
             let other = ledger::manifest(item)?;
-            if name != stream.as_str() && other.target == access.table() {
-                found.streams.push((name.to_owned(), other.foreign));
+            if name != pipeline.as_str() && other.target == access.table() {
+                found.pipelines.push((name.to_owned(), other.foreign));
             }
         }
         start = answer.last_evaluated_key;

@@ -1,25 +1,26 @@
-//! Encodes and decodes the records of a stream at a destination: the items of the checkpoint table. Pure.
+//! Encodes and decodes the records of a pipeline at a destination: the items of the checkpoint table. Pure.
 //!
-//! A stream's keys are divided among *lanes*, which write at the same time. A *division* is one generation of lanes. A
-//! new division begins, for example, when the number of lanes changes. The *frontier* is the position in each partition
-//! that all lanes have reached.
+//! A pipeline's keys are divided among *lanes*, which write at the same time. A *division* is one generation of lanes.
+//! A new division begins, for example, when the number of lanes changes. The *frontier* is the position in each
+//! partition that all lanes have reached.
 //!
-//! An item's partition key, `Stream`, holds the stream's name. The sort key, `Record`, says what kind of item it is:
+//! An item's partition key, `Pipeline`, holds the pipeline's name. The sort key, `Record`, says what kind of item it
+//! is:
 //!
 //! | `Record` | what it holds |
 //! |---|---|
 //! | `manifest` | the manifest, the data table's id, the name of the present division, and how often it was written |
 //! | `lane/<division>/<lane>` | its epoch, the number of its last commit, and positions newer than those in its slots |
-//! | `beat/<division>/<lane>` | the heartbeat: an epoch and a count |
+//! | `beat/<division>/<lane>` | the keepalive: an epoch and a count |
 //! | `at/<division>/<lane>/<slot>` | partition → position |
 //!
-//! Three kinds of items belong to no stream. They have a marker in `Stream`, and a table's name in `Record`.
+//! Three kinds of items belong to no pipeline. They have a marker in `Pipeline`, and a table's name in `Record`.
 //! [`UNFINISHED`] means that driftless has not fully created the table yet. [`RESERVED`] means that the pipeline named
 //! in `By` has reserved the table. [`CONTROL`] has its control record.
 //!
 //! A commit is one transaction that writes the data, the changed positions and the lane's item. The transaction checks
 //! the epoch and the commit number in the lane's item, and raises the number. A claim raises the epoch. Each division
-//! gets a random name that is never used again. So a late commit from an earlier division or from a forgotten stream
+//! gets a random name that is never used again. So a late commit from an earlier division or from a forgotten pipeline
 //! fails: its lane's item no longer exists.
 //!
 //! Positions are stored in a fixed number of *slots*. The name of a partition decides its slot. Every commit writes the
@@ -30,7 +31,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use aws_sdk_dynamodb::types::AttributeValue;
-use driftless_core::conditional::StoredStream;
+use driftless_core::conditional::StoredPipeline;
 use driftless_core::error::Result;
 use driftless_core::ledger::slot_of;
 use driftless_core::model::document::damaged;
@@ -39,11 +40,11 @@ use driftless_core::model::{Checkpoint, LaneRecord, PartitionId, PipelineRecord,
 use crate::body::Attributes;
 
 /// The name of the checkpoint table's partition key.
-pub const STREAM: &str = "Stream";
+pub const PIPELINE: &str = "Pipeline";
 /// The name of the checkpoint table's sort key.
 pub const RECORD: &str = "Record";
 /// The partition key of the item that marks a table as still being created. The item's sort key is the table's name.
-/// `!made` is not a valid stream name, so it cannot collide with a stream's records.
+/// `!made` is not a valid pipeline name, so it cannot collide with a pipeline's records.
 pub const UNFINISHED: &str = "!made";
 /// The partition key of the item that marks a table as reserved by a pipeline. The item's sort key is the table's name.
 pub const RESERVED: &str = "!held";
@@ -51,7 +52,7 @@ pub const RESERVED: &str = "!held";
 pub const CONTROL: &str = "!control";
 /// The attribute that holds a manifest or a control record.
 pub const JSON: &str = "Json";
-/// The sort key of a stream's manifest.
+/// The sort key of a pipeline's manifest.
 pub const MAIN: &str = "manifest";
 /// LIMIT: how many items (slots) share the positions of one lane. A commit always rewrites a whole slot, which is about
 /// 4 KB if there are 500 shards. Writing all slots takes 16 of a transaction's 100 actions.
@@ -68,11 +69,11 @@ pub type Ahead = BTreeMap<PartitionId, Option<Position>>;
 
 /// What the destination stores about a claimed lane.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Lane {
+pub struct StoredLane {
     pub epoch: u64,
     pub number: u64,
-    /// The lane's heartbeat: its epoch and its count.
-    pub heartbeat: (u64, u64),
+    /// The lane's keepalive: its epoch and its count.
+    pub keepalive: (u64, u64),
     pub slots: Slots,
     pub ahead: Ahead,
 }
@@ -84,7 +85,7 @@ pub struct PositionWrites {
     pub slots: Vec<(usize, Checkpoint)>,
 }
 
-/// The part of a stream's records that only the DynamoDB backend needs.
+/// The part of a pipeline's records that only the DynamoDB backend needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Own {
     /// How often the manifest was written.
@@ -93,14 +94,14 @@ pub struct Own {
     pub table_id: String,
     /// The random name of the current set of lanes.
     pub division: String,
-    /// The sort keys of the current lanes' heartbeats and position slots. The lanes' own items are not included.
+    /// The sort keys of the current lanes' keepalives and position slots. The lanes' own items are not included.
     pub records: Vec<String>,
     /// The sort keys of records that are left over from earlier generations of lanes.
     pub leftovers: Vec<String>,
 }
 
 impl Own {
-    /// Whether the data table was replaced: its current id, `table_id`, differs from the id that the stream has
+    /// Whether the data table was replaced: its current id, `table_id`, differs from the id that the pipeline has
     /// recorded.
     pub fn is_other_table(&self, table_id: &str) -> bool {
         !self.table_id.is_empty() && self.table_id != table_id
@@ -112,8 +113,8 @@ pub fn lane(division: &str, lane: u16) -> String {
     format!("lane/{division}/{lane}")
 }
 
-/// Returns the sort key of a lane's heartbeat.
-pub fn heartbeat(division: &str, lane: u16) -> String {
+/// Returns the sort key of a lane's keepalive.
+pub fn keepalive(division: &str, lane: u16) -> String {
     format!("beat/{division}/{lane}")
 }
 
@@ -122,15 +123,15 @@ pub fn at(division: &str, lane: u16, slot: usize) -> String {
     format!("at/{division}/{lane}/{slot}")
 }
 
-/// Returns the key of the item `record` of a stream.
-pub fn key(stream: &str, record: &str) -> Attributes {
-    [(STREAM.to_owned(), s(stream)), (RECORD.to_owned(), s(record))].into()
+/// Returns the key of the item `record` of a pipeline.
+pub fn key(pipeline: &str, record: &str) -> Attributes {
+    [(PIPELINE.to_owned(), s(pipeline)), (RECORD.to_owned(), s(record))].into()
 }
 
 /// Returns an item that holds the positions of `checkpoint`.
-pub fn positions(stream: &str, record: &str, checkpoint: &Checkpoint) -> Attributes {
+pub fn positions(pipeline: &str, record: &str, checkpoint: &Checkpoint) -> Attributes {
     let all = checkpoint.iter().map(|(partition, at)| (partition.as_str().to_owned(), s(&at.to_string())));
-    let mut item = key(stream, record);
+    let mut item = key(pipeline, record);
     item.insert("Positions".to_owned(), AttributeValue::M(all.collect()));
     item
 }
@@ -172,15 +173,15 @@ pub fn ahead(ahead: &Ahead) -> AttributeValue {
     AttributeValue::M(ahead.iter().map(one).collect())
 }
 
-impl Lane {
-    /// Decodes a lane's own item. Leaves `heartbeat` and `slots` empty, because other items hold them.
+impl StoredLane {
+    /// Decodes a lane's own item. Leaves `keepalive` and `slots` empty, because other items hold them.
     pub fn read(item: &Attributes) -> Result<Self> {
         let (epoch, number) = (number(item, "Epoch")?, number(item, "Number")?);
         Ok(Self { epoch, number, ahead: read_ahead(item)?, ..Self::default() })
     }
 
-    /// Reads the item of a lane's heartbeat. Returns the epoch and the count.
-    pub fn read_heartbeat(item: &Attributes) -> Result<(u64, u64)> {
+    /// Reads the item of a lane's keepalive. Returns the epoch and the count.
+    pub fn read_keepalive(item: &Attributes) -> Result<(u64, u64)> {
         Ok((number(item, "Epoch")?, number(item, "Count")?))
     }
 
@@ -199,19 +200,19 @@ impl Lane {
 
     /// Returns the lane's record in the form that all sinks share.
     pub fn record(&self) -> LaneRecord {
-        let heartbeat = if self.heartbeat.0 == self.epoch { self.heartbeat.1 } else { 0 };
-        LaneRecord { epoch: self.epoch, number: self.number, heartbeat, checkpoint: self.checkpoint() }
+        let keepalive = if self.keepalive.0 == self.epoch { self.keepalive.1 } else { 0 };
+        LaneRecord { epoch: self.epoch, number: self.number, keepalive, checkpoint: self.checkpoint() }
     }
 }
 
-/// Reads all items of a stream; `None` if the stream's main record is not among them.
-pub fn read(items: &[Attributes]) -> Result<Option<StoredStream<Own>>> {
+/// Reads all items of a pipeline; `None` if the pipeline's main record is not among them.
+pub fn read(items: &[Attributes]) -> Result<Option<StoredPipeline<Own>>> {
     let named = items.iter().map(|item| Ok((text(item, RECORD)?, item))).collect::<Result<Vec<_>>>()?;
     let Some((_, main)) = named.iter().find(|(record, _)| record == MAIN) else { return Ok(None) };
     let mut found = manifest(main)?;
     let (version, table_id, division) = (number(main, "Version")?, text(main, "TableId")?, text(main, "Division")?);
     let mut own = Own { version, table_id, division, records: Vec::new(), leftovers: Vec::new() };
-    let mut claimed = BTreeMap::<u16, Lane>::new();
+    let mut claimed = BTreeMap::<u16, StoredLane>::new();
     for (record, item) in named {
         let parts: Vec<&str> = record.split('/').collect();
         let slot = |text: &str| text.parse().ok().filter(|slot| *slot < SLOTS).ok_or_else(damaged);
@@ -224,11 +225,17 @@ pub fn read(items: &[Attributes]) -> Result<Option<StoredStream<Own>>> {
             }
             ["lane", _, lane] => {
                 let lane = claimed.entry(number(lane)?).or_default();
-                *lane = Lane { slots: std::mem::take(&mut lane.slots), heartbeat: lane.heartbeat, ..Lane::read(item)? };
+                *lane = StoredLane {
+                    slots: std::mem::take(&mut lane.slots),
+                    keepalive: lane.keepalive,
+                    ..StoredLane::read(item)?
+                };
                 continue;
             }
 
-            ["beat", _, lane] => claimed.entry(number(lane)?).or_default().heartbeat = Lane::read_heartbeat(item)?,
+            ["beat", _, lane] => {
+                claimed.entry(number(lane)?).or_default().keepalive = StoredLane::read_keepalive(item)?
+            }
             ["at", _, lane, at] => {
                 claimed.entry(number(lane)?).or_default().slots.insert(slot(at)?, read_positions(item)?);
             }
@@ -241,7 +248,7 @@ pub fn read(items: &[Attributes]) -> Result<Option<StoredStream<Own>>> {
     for (number, lane) in claimed.into_iter().filter(|(_, lane)| lane.epoch > 0) {
         *found.lane_mut(number)? = lane.record();
     }
-    Ok(Some(StoredStream { record: found, own }))
+    Ok(Some(StoredPipeline { record: found, own }))
 }
 
 /// Decodes the item of a manifest.
@@ -312,22 +319,22 @@ mod tests {
     }
 
     #[test]
-    fn stream_record_is_restored_from_its_items() {
+    fn pipeline_record_is_restored_from_its_items() {
         let in_slot = slot_of(&PartitionId::new("p"), SLOTS);
         let items = [
             main_item(),
             item(&lane("d2", 0), &[("Epoch", n(5)), ("Number", n(7))]),
             item(&lane("d1", 0), &[("Epoch", n(2)), ("Number", n(2))]),
-            item(&heartbeat("d2", 0), &[("Epoch", n(5)), ("Count", n(4))]),
+            item(&keepalive("d2", 0), &[("Epoch", n(5)), ("Count", n(4))]),
             positions("s", &at("d2", 0, in_slot), &reached("9")),
             positions("s", &at("d1", 1, in_slot), &reached("99")),
         ];
 
-        let StoredStream { record, own } = read(&items).unwrap().unwrap();
+        let StoredPipeline { record, own } = read(&items).unwrap().unwrap();
         assert_eq!((own.version, &own.division[..]), (9, "d2"));
         assert_eq!(own.leftovers, ["lane/d1/0", &format!("at/d1/1/{in_slot}")]);
         assert_eq!(own.records, ["beat/d2/0".into(), format!("at/d2/0/{in_slot}")]);
-        assert_eq!(record.lanes[0], LaneRecord { epoch: 5, number: 7, heartbeat: 4, checkpoint: reached("9") });
+        assert_eq!(record.lanes[0], LaneRecord { epoch: 5, number: 7, keepalive: 4, checkpoint: reached("9") });
         assert_eq!(record.lanes[1], LaneRecord { checkpoint: reached("3"), ..LaneRecord::default() });
         assert_eq!(record.frontier(), reached("3"));
         assert!(read(&items[1..]).unwrap().is_none());
@@ -337,7 +344,7 @@ mod tests {
     #[test]
     fn checkpoint_is_restored_after_commits_of_any_size() {
         let name = |n: usize| PartitionId::new(format!("p{n}"));
-        let (mut lane, mut names, mut checkpoint) = (Lane::default(), BTreeSet::new(), Checkpoint::default());
+        let (mut lane, mut names, mut checkpoint) = (StoredLane::default(), BTreeSet::new(), Checkpoint::default());
 
         let (mut most, mut slots) = (0, 0);
         for step in 0..300_usize {
@@ -355,7 +362,7 @@ mod tests {
             slots += writes.slots.len();
             let mut item = item(&super::lane("d", 0), &[("Epoch", n(1)), ("Number", n(step))]);
             item.insert("Ahead".into(), ahead(&writes.ahead));
-            lane = Lane { slots: lane.slots, ..Lane::read(&item).unwrap() };
+            lane = StoredLane { slots: lane.slots, ..StoredLane::read(&item).unwrap() };
             for (number, inside) in writes.slots {
                 lane.slots.insert(number, read_positions(&positions("s", "r", &inside)).unwrap());
             }

@@ -56,7 +56,7 @@ impl Capacity {
 pub struct Options {
     /// The pipeline's name: the key of its records in the checkpoint table, and a label of metrics. Not a DynamoDB
     /// stream.
-    pub stream: String,
+    pub pipeline: String,
     /// Which side the table is on.
     pub role: Role,
     /// The table's name.
@@ -102,10 +102,10 @@ pub struct Options {
 }
 
 impl Options {
-    /// Returns the default options for the table `table`. `stream` is the name of the pipeline.
-    pub fn new(stream: &str, role: Role, table: &str) -> Self {
+    /// Returns the default options for the table `table`. `pipeline` is the name of the pipeline.
+    pub fn new(pipeline: &str, role: Role, table: &str) -> Self {
         Self {
-            stream: stream.to_owned(),
+            pipeline: pipeline.to_owned(),
             role,
             table: table.to_owned(),
             layout: Layout::Cluster,

@@ -17,10 +17,10 @@ const LONGEST: Duration = Duration::from_secs(2);
 
 /// The rate limit that all users of one table share.
 #[derive(Debug)]
-pub struct RateLimit(Mutex<State>);
+pub struct RateLimit(Mutex<RateState>);
 
 #[derive(Debug)]
-struct State {
+struct RateState {
     /// How many units a second may be taken; `None` if there is no limit.
     limit: Option<u32>,
     /// How long unused units stay available for a burst.
@@ -33,7 +33,7 @@ struct State {
 impl RateLimit {
     /// Creates a limit of `limit` units a second. `None` means no limit.
     pub fn new(limit: Option<u32>) -> Self {
-        Self(Mutex::new(State { limit, burst: Duration::ZERO, next_at: Instant::now(), pause: Duration::ZERO }))
+        Self(Mutex::new(RateState { limit, burst: Duration::ZERO, next_at: Instant::now(), pause: Duration::ZERO }))
     }
 
     /// Changes the limit to `limit` units a second. Unused units stay available for the time `burst`.
@@ -79,7 +79,7 @@ impl RateLimit {
         state.pause = (state.pause * 2).clamp(FIRST, LONGEST);
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, RateState> {
         self.0.lock()
     }
 }

@@ -33,19 +33,19 @@ const ANSWER: usize = 2 << 20;
 /// LIMIT: how often to ask again for items that an answer left out.
 const TRIES: u32 = 40;
 
-/// LIMIT: the fewest keys for which [`Reader::by_range`] queries a range instead of single keys.
+/// LIMIT: the fewest keys for which [`TableReader::by_range`] queries a range instead of single keys.
 const MANY: usize = 16;
-/// LIMIT: [`Reader::by_range`] queries a range only if the mean item is smaller than this many bytes. A lookup by key
-/// costs a whole read unit (4 KiB) even for a small item, so a query of small items is cheaper.
+/// LIMIT: [`TableReader::by_range`] queries a range only if the mean item is smaller than this many bytes. A lookup by
+/// key costs a whole read unit (4 KiB) even for a small item, so a query of small items is cheaper.
 const SMALL: usize = 2 << 10;
 /// LIMIT: how many items a range query may read for each requested item that it finds. Above this ratio,
-/// [`Reader::by_range`] stops, and the remaining keys are looked up directly.
+/// [`TableReader::by_range`] stops, and the remaining keys are looked up directly.
 const SPARSE: usize = 4;
 
 /// The items of a page, and the key after which the next page starts. The last page has no such key.
 pub type Page = (Vec<Attributes>, Option<Attributes>);
 
-pub struct Reader {
+pub struct TableReader {
     pub access: Access,
     /// The estimated size of a large row, in bytes.
     large: AtomicUsize,
@@ -53,7 +53,7 @@ pub struct Reader {
     mean: AtomicUsize,
 }
 
-impl Reader {
+impl TableReader {
     /// Creates a reader of a table. Sends no request.
     pub fn new(access: &Access) -> Self {
         Self { access: access.clone(), large: AtomicUsize::new(1 << 10), mean: AtomicUsize::new(1 << 10) }

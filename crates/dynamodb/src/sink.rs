@@ -6,11 +6,11 @@
 //!
 //! driftless creates missing tables. The first claim creates the checkpoint table and a Teleport table. A raw table is
 //! created later, from the source's description. driftless never deletes the checkpoint table, even if it is empty:
-//! another stream might be writing its first record just then. An empty table costs nothing.
+//! another pipeline might be writing its first record just then. An empty table costs nothing.
 
 use std::sync::{Arc, OnceLock};
 
-use driftless_core::conditional::{Claimed, ConditionalSink, Neighbours, Records, StoredStream, Target};
+use driftless_core::conditional::{Claimed, ConditionalSink, Neighbours, Records, StoredPipeline, Target};
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::Takeover;
 use driftless_core::model::{Claim, Layout, PipelineId, Table};
@@ -52,13 +52,13 @@ pub struct Tables {
     access: Access,
     /// The service's id of the data table. Empty if the table does not exist yet.
     id: Mutex<String>,
-    /// The stream that was claimed through this sink.
-    stream: OnceLock<PipelineId>,
+    /// The pipeline that was claimed through this sink.
+    pipeline: OnceLock<PipelineId>,
 }
 
 impl From<&Access> for Tables {
     fn from(access: &Access) -> Self {
-        Self { access: access.clone(), id: Mutex::default(), stream: OnceLock::new() }
+        Self { access: access.clone(), id: Mutex::default(), pipeline: OnceLock::new() }
     }
 }
 
@@ -106,8 +106,8 @@ impl Records for Tables {
 
     fn target(&self) -> Target<'_> {
         let options = self.access.options();
-        let (name, layout, stream) = (&options.table, options.layout, &options.stream);
-        Target { name, noun: "table", key: "table_name", layout, stream }
+        let (name, layout, pipeline) = (&options.table, options.layout, &options.pipeline);
+        Target { name, noun: "table", key: "table_name", layout, pipeline }
     }
 
     fn limits(&self) -> Limits {
@@ -129,12 +129,12 @@ impl Records for Tables {
         Ok(())
     }
 
-    async fn read(&self, stream: &PipelineId) -> Result<Option<StoredStream<Own>>> {
-        inspect::read(&self.access, stream).await
+    async fn read(&self, pipeline: &PipelineId) -> Result<Option<StoredPipeline<Own>>> {
+        inspect::read(&self.access, pipeline).await
     }
 
-    async fn neighbours(&self, stream: &PipelineId) -> Result<Neighbours<Option<String>>> {
-        inspect::neighbours(&self.access, stream).await
+    async fn neighbours(&self, pipeline: &PipelineId) -> Result<Neighbours<Option<String>>> {
+        inspect::neighbours(&self.access, pipeline).await
     }
 
     fn is_replaced(&self, own: &Own) -> bool {
@@ -145,20 +145,20 @@ impl Records for Tables {
         self: &Arc<Self>,
         claim: &Claim,
         takeover: Takeover,
-        stored: Option<StoredStream<Own>>,
+        stored: Option<StoredPipeline<Own>>,
         holder: Option<Option<String>>,
     ) -> Result<Option<Claimed<DynamoLane>>> {
-        self.stream.get_or_init(|| claim.stream.clone());
+        self.pipeline.get_or_init(|| claim.pipeline.clone());
         let id = self.id().clone();
         claim::claim(&self.access, claim, &takeover, stored, id, holder.flatten()).await
     }
 
-    async fn heartbeat(&self, stream: &PipelineId, lane: u16, stored: &StoredStream<Own>) -> Result<()> {
-        claim::heartbeat(&self.access, stream, lane, stored).await
+    async fn keepalive(&self, pipeline: &PipelineId, lane: u16, stored: &StoredPipeline<Own>) -> Result<()> {
+        claim::keepalive(&self.access, pipeline, lane, stored).await
     }
 
-    async fn forget(&self, stream: &PipelineId, stored: &StoredStream<Own>) -> Result<bool> {
-        claim::forget(&self.access, stream, stored).await
+    async fn forget(&self, pipeline: &PipelineId, stored: &StoredPipeline<Own>) -> Result<bool> {
+        claim::forget(&self.access, pipeline, stored).await
     }
 
     async fn create_tables(&self, tables: &[Arc<Table>]) -> Result<()> {
@@ -168,8 +168,8 @@ impl Records for Tables {
         let known = self.access.write_units();
         for table in tables {
             let id = create::data_table(&self.access, &Shape::decode(&table.shape)?).await?;
-            if let Some(stream) = self.stream.get() {
-                claim::note_table(&self.access, stream, &id).await?;
+            if let Some(pipeline) = self.pipeline.get() {
+                claim::note_table(&self.access, pipeline, &id).await?;
             }
         }
         self.refuse_if_smaller(known)

@@ -9,13 +9,13 @@ use driftless_core::source::{Fut, Source, Tail};
 use crate::connect::Access;
 use crate::describe;
 use crate::stream::{
-    Shared, Streams, {self},
+    StreamState, Streams, {self},
 };
 
 /// A source that is one DynamoDB table.
 pub struct DynamoSource {
     streams: Streams,
-    shared: Arc<Shared>,
+    shared: Arc<StreamState>,
 }
 
 impl DynamoSource {
@@ -26,9 +26,9 @@ impl DynamoSource {
 
     fn begin(&self, again: bool) -> Fut<'_, Checkpoint> {
         Box::pin(async move {
-            let pin = Box::pin(stream::pin(&self.streams, again)).await?;
+            let snapshot_position = Box::pin(stream::snapshot_position(&self.streams, again)).await?;
             self.shared.expect();
-            Ok(pin)
+            Ok(snapshot_position)
         })
     }
 }
@@ -46,11 +46,11 @@ impl Source for DynamoSource {
         })
     }
 
-    fn pin(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
         self.begin(false)
     }
 
-    fn repin(&self) -> Fut<'_, Checkpoint> {
+    fn resync_position(&self) -> Fut<'_, Checkpoint> {
         self.begin(true)
     }
 

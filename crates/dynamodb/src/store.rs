@@ -24,7 +24,7 @@ use crate::layout::{
     Keys, {self},
 };
 use crate::options::Role;
-use crate::read::Reader;
+use crate::read::TableReader;
 use crate::shape::{PATH, Shape};
 use crate::{create, describe};
 
@@ -35,7 +35,7 @@ const DIGITS: usize = 16;
 
 /// Reads the items of one table.
 pub struct DynamoStore {
-    reader: Reader,
+    reader: TableReader,
     /// The description of a table in Teleport's layout, which is always the same.
     teleport: Arc<Table>,
     /// The cached description of a raw table. A change of capacity alone does not replace the description, because auto
@@ -46,7 +46,7 @@ pub struct DynamoStore {
 impl DynamoStore {
     /// Creates the store. Connects to nothing yet.
     pub fn new(access: &Access) -> Self {
-        Self { reader: Reader::new(access), teleport: Arc::default(), described: Mutex::default() }
+        Self { reader: TableReader::new(access), teleport: Arc::default(), described: Mutex::default() }
     }
 
     fn layout(&self) -> Layout {
@@ -101,7 +101,7 @@ impl DynamoStore {
             Layout::Cluster => self.fill_keys(range, after, &mut batch, fill_bytes).await?,
             Layout::Raw => self.fill_segment(range, after, &mut batch, fill_bytes).await?,
         };
-        batch.mark(last);
+        batch.resume_at(last);
         Ok(batch)
     }
 

@@ -17,7 +17,7 @@ use aws_sdk_dynamodb::types::{
     CancellationReason, ConditionCheck, ReturnValuesOnConditionCheckFailure, TransactWriteItem,
 };
 use driftless_core::backoff::Backoff;
-use driftless_core::conditional::{Answer, Lane};
+use driftless_core::conditional::{Answer, LaneCommits};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, Claim, Commit, LaneRecord, PartitionId};
 use driftless_core::timing::wall_clock;
@@ -51,7 +51,7 @@ const ATTEMPT: &str = "send a transaction";
 /// Sends the commits of one lane, under the epoch of one claim.
 pub struct DynamoLane {
     access: Access,
-    stream: String,
+    pipeline: String,
     /// The sort key of the lane's record.
     lane: String,
     /// The name of the lane's generation (division), see [`super::ledger`]. Part of the sort key of each lane record.
@@ -71,13 +71,13 @@ pub struct Positions {
 
 impl Positions {
     /// Returns the positions in the record of a lane that was just claimed.
-    pub fn of(record: &LaneRecord, lane: &ledger::Lane) -> Self {
+    pub fn of(record: &LaneRecord, lane: &ledger::StoredLane) -> Self {
         let (checkpoint, ahead) = (record.checkpoint.clone(), lane.ahead.keys().cloned().collect());
         Self { checkpoint, ahead, writes: PositionWrites::default() }
     }
 }
 
-impl Lane for DynamoLane {
+impl LaneCommits for DynamoLane {
     type Positions = Positions;
 
     fn positions_after(&self, before: &Positions, commit: &Commit) -> Positions {
@@ -101,7 +101,7 @@ impl Lane for DynamoLane {
             }
         }
         let ours = &self.access.options().checkpoints;
-        let mut lane = Change::of(ledger::key(&self.stream, &self.lane));
+        let mut lane = Change::of(ledger::key(&self.pipeline, &self.lane));
         lane.set("Number", n(commit.number));
         lane.set("Ahead", ledger::ahead(&writes.ahead));
         lane.require("Number", n(before));
@@ -109,7 +109,7 @@ impl Lane for DynamoLane {
         let mut actions = vec![lane.action(ours)?];
         for (slot, inside) in &writes.slots {
             let record = ledger::at(&self.division, self.number, *slot);
-            actions.push(txn::put(ours, ledger::positions(&self.stream, &record, inside))?);
+            actions.push(txn::put(ours, ledger::positions(&self.pipeline, &record, inside))?);
         }
         let head = actions.len();
         coalesced.actions(self.access.table(), &mut actions)?;
@@ -123,7 +123,7 @@ impl Lane for DynamoLane {
     async fn read_state(&self) -> Result<Answer> {
         let get = |client: Client| {
             let request = client.get_item().table_name(&self.access.options().checkpoints);
-            request.set_key(Some(ledger::key(&self.stream, &self.lane))).consistent_read(true).send()
+            request.set_key(Some(ledger::key(&self.pipeline, &self.lane))).consistent_read(true).send()
         };
         let answer = self.access.send("read the record of a lane", get).await?;
         answer.item.map_or(Ok(Answer::Gone), |item| self.read(&item))
@@ -133,14 +133,14 @@ impl Lane for DynamoLane {
 impl DynamoLane {
     /// Creates the writer of a lane that was just claimed.
     pub fn new(access: &Access, claim: &Claim, division: &str, epoch: u64) -> Self {
-        let (stream, lane) = (claim.stream.as_str().to_owned(), ledger::lane(division, claim.lane));
-        Self { access: access.clone(), stream, lane, division: division.to_owned(), number: claim.lane, epoch }
+        let (pipeline, lane) = (claim.pipeline.as_str().to_owned(), ledger::lane(division, claim.lane));
+        Self { access: access.clone(), pipeline, lane, division: division.to_owned(), number: claim.lane, epoch }
     }
 
     /// Decodes the lane's record `item`. Returns whether this writer still owns the lane and, if so, the number of the
     /// lane's last commit.
     fn read(&self, item: &Attributes) -> Result<Answer> {
-        let lane = ledger::Lane::read(item)?;
+        let lane = ledger::StoredLane::read(item)?;
         Ok(if lane.epoch == self.epoch { Answer::At(lane.number) } else { Answer::Superseded })
     }
 
@@ -148,7 +148,7 @@ impl DynamoLane {
     /// checks that the lane still has this writer's epoch, and that the lane's commit number is still `before`.
     async fn clear(&self, keys: &Keys, before: u64) -> Result<Answer> {
         tracing::warn!(
-            pipeline = self.stream,
+            pipeline = self.pipeline,
             "the source's table was emptied; deleting all items of the destination's table, in several transactions"
         );
         loop {
@@ -158,7 +158,7 @@ impl DynamoLane {
             }
             let check = ConditionCheck::builder()
                 .table_name(&self.access.options().checkpoints)
-                .set_key(Some(ledger::key(&self.stream, &self.lane)))
+                .set_key(Some(ledger::key(&self.pipeline, &self.lane)))
                 .condition_expression("#number = :before AND #epoch = :epoch")
                 .expression_attribute_names("#epoch", "Epoch")
                 .expression_attribute_names("#number", "Number")

@@ -22,8 +22,8 @@ use crate::flow::ended_partitions::EndedPartitions;
 use crate::flow::frontier::Frontier;
 use crate::flow::guard_watch::Watch;
 use crate::lane::Lane;
-use crate::lane::heartbeat::Heartbeat;
 use crate::lane::inbox::{Inbox, inbox};
+use crate::lane::keepalive::Keepalive;
 use crate::lane::patches::{Patches, Staged};
 use crate::lane::progress::Progress;
 use crate::lane::runner::{Runner, Signals};
@@ -104,13 +104,13 @@ impl<'a> ClaimedLanes<'a> {
         let (mut claimed, is_shared) = (Vec::new(), foreign || settings.mode == Mode::Overlay);
         for lane in 0..scope.lanes {
             let seen_epoch = record.as_ref().map(|r| r.lanes.get(usize::from(lane)).map_or(0, |lane| lane.epoch));
-            let (stream, owner, scope) = (settings.stream.clone(), settings.owner.clone(), scope.clone());
+            let (id, owner, scope) = (settings.id.clone(), settings.owner.clone(), scope.clone());
             let lanes = record
                 .as_ref()
                 .filter(|r| r.owner != settings.owner && !settings.permissions.takeover)
                 .map(|r| &r.lanes);
             let seen_commit = lanes.and_then(|lanes| lanes.get(usize::from(lane))).map(|lane| lane.number);
-            let claim = Claim { stream, lane, owner, scope, seen_epoch, seen_commit, foreign: is_shared };
+            let claim = Claim { pipeline: id, lane, owner, scope, seen_epoch, seen_commit, foreign: is_shared };
             claimed.push(waiting("the destination to record the new owner", pipeline.sink.claim(&claim)).await?);
         }
         if let Some(guard) = &pipeline.guard {
@@ -120,13 +120,13 @@ impl<'a> ClaimedLanes<'a> {
         let mut checkpoints: Vec<_> = claimed.iter().map(|(record, _)| record.checkpoint.clone()).collect();
         let ended = EndedPartitions::recover(&mut checkpoints);
         let epoch = claimed.iter().map(|(record, _)| record.epoch).max().unwrap_or(0);
-        report::claimed(settings.stream.as_str(), epoch);
+        report::claimed(settings.id.as_str(), epoch);
         let before = record.iter().flat_map(|record| &record.lanes).map(|lane| lane.epoch).max();
         pipeline.status.update(|status| {
             // Since our last session, another process may have owned the stream, and left it in the middle of a resync.
             status.consistent &= before == Some(status.epoch);
             status.epoch = epoch;
-            if status.phase == Phase::Standby {
+            if status.phase == Phase::Passive {
                 (status.phase, status.reason) = (Phase::Starting, None);
             }
         });
@@ -150,7 +150,7 @@ impl<'a> ClaimedLanes<'a> {
             signals,
             pool,
             foreign,
-            gauges: report::Gauges::new(settings.stream.as_str()),
+            gauges: report::Gauges::new(settings.id.as_str()),
             ended,
             watch: Watch::new(pipeline.guard.clone(), Arc::clone(&pipeline.clock), periods.guard),
             changes_before: pipeline.status.get().changes,
@@ -173,9 +173,9 @@ impl<'a> ClaimedLanes<'a> {
         signals: &Signals,
     ) -> Runner {
         let (clock, sink) = (Arc::clone(&pipeline.clock), Arc::clone(&pipeline.sink));
-        let stream = &pipeline.settings.stream;
+        let id = &pipeline.settings.id;
         Runner {
-            report: report::LaneReport::new(stream.as_str(), number, pipeline.status.clone()),
+            report: report::LaneReport::new(id.as_str(), number, pipeline.status.clone()),
             lane,
             writer,
             inbox,
@@ -188,14 +188,7 @@ impl<'a> ClaimedLanes<'a> {
             staged: Staged::default(),
             done: Progress::default(),
             signals: signals.clone(),
-            heartbeat: Heartbeat::new(
-                sink,
-                stream.clone(),
-                number,
-                epoch,
-                Arc::clone(&clock),
-                &pipeline.settings.timing,
-            ),
+            keepalive: Keepalive::new(sink, id.clone(), number, epoch, Arc::clone(&clock), &pipeline.settings.timing),
             timing: pipeline.settings.timing,
             clock,
             published: 0,
@@ -204,8 +197,12 @@ impl<'a> ClaimedLanes<'a> {
     }
 
     /// Makes every lane remove the partitions in `forget` and commit the positions in `upto`. Waits for these commits.
-    pub(crate) async fn mark(&mut self, forget: &[PartitionId], upto: &[(PartitionId, Position)]) -> Result<()> {
-        let seq = self.dispatcher.mark(forget, upto)?;
+    pub(crate) async fn edit_checkpoint(
+        &mut self,
+        forget: &[PartitionId],
+        upto: &[(PartitionId, Position)],
+    ) -> Result<()> {
+        let seq = self.dispatcher.edit_checkpoint(forget, upto)?;
         self.wait_until_durable(seq).await
     }
 
@@ -335,7 +332,7 @@ impl<'a> ClaimedLanes<'a> {
         let limit = self.pipeline.settings.timing.limits.silence;
         let away = self.pipeline.status.lag().silence(now, limit);
         if !away.is_zero() {
-            report::answers_again(self.pipeline.settings.stream.as_str(), "source", away);
+            report::answers_again(self.pipeline.settings.id.as_str(), "source", away);
         }
         self.pipeline.status.lag().head(asked, now, head.clone(), limit);
         self.unreached_head = Some(head.clone());

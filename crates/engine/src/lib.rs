@@ -10,7 +10,7 @@
 //! - A *lane* writes the changes of its share of the keys, one commit after the other.
 //! - The *frontier* is the checkpoint that all lanes have passed.
 //! - A *walk* reads one store from end to end, in ranges of keys.
-//! - A *mark* is an entry that the engine adds to a checkpoint, such as "the first copy is complete".
+//! - An *entry* is an entry that the engine adds to a checkpoint, such as "the first copy is complete".
 //!
 //! Of driftless, this crate uses only `driftless-core`. Start at `supervisor.rs`.
 
@@ -22,6 +22,7 @@ pub mod flow;
 mod key_hash;
 pub mod lane;
 pub mod mode;
+mod passive;
 pub mod phase;
 pub mod pipeline;
 pub mod plan;
@@ -30,6 +31,5 @@ pub mod reason;
 pub mod report;
 pub mod retry;
 mod session;
-mod standby;
 pub mod status;
 mod supervisor;

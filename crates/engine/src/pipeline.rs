@@ -1,4 +1,4 @@
-//! The parts of a pipeline, which replicates one source to one sink under one stream name.
+//! The parts of a pipeline, which replicates one source to one sink under one pipeline name.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::diff::tally::Tally;
 use crate::lane::host::Host;
 use crate::lane::runner::unless_stopped;
 use crate::mode::Mode;
-use crate::status::Shared;
+use crate::status::StatusHandle;
 
 /// A request to a running pipeline: compare both sides and write the differences. The pipeline sends the result through
 /// this channel.
@@ -29,11 +29,11 @@ pub type RepairRequest = oneshot::Sender<Result<Tally>>;
 /// Settings of a pipeline.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Stream name.
-    pub stream: PipelineId,
-    /// The owner that claims the stream.
+    /// Pipeline name.
+    pub id: PipelineId,
+    /// The owner that claims the pipeline.
     pub owner: Owner,
-    /// Settings that belong to the stream, not to the process that runs it. The sink records them.
+    /// Settings that belong to the pipeline, not to the process that runs it. The sink records them.
     pub scope: Scope,
     /// Bytes of memory for changes in flight.
     pub memory: usize,
@@ -94,7 +94,7 @@ pub struct Pipeline {
     /// Runs the lanes.
     pub host: Arc<dyn Host>,
     /// The pipeline's status, which other tasks can read.
-    pub status: Shared,
+    pub status: StatusHandle,
     /// Cancelled when the pipeline has to drain and stop.
     pub stop: CancellationToken,
 }
@@ -108,7 +108,7 @@ impl Pipeline {
 
     /// Fails unless the operator allows the pipeline to `attempt` something in spite of `fact`.
     pub(crate) fn admit(&self, attempt: &str, fact: Fact) -> Result<()> {
-        admit(&format!("{attempt} of {}", self.settings.stream), [fact], self.permissions())
+        admit(&format!("{attempt} of {}", self.settings.id), [fact], self.permissions())
     }
 
     /// Ends an earlier promotion of the destination; see [`Demote::demote`].

@@ -1,7 +1,7 @@
 //! Decides what a session has to do, from the checkpoints of the lanes. Pure.
 //!
 //! A *generation* is a first copy or a resync. A checkpoint holds positions of the source, and the engine's own
-//! *marks*, which [`driftless_core::model::CheckpointEntry`] lists.
+//! *entries*, which [`driftless_core::model::CheckpointEntry`] lists.
 
 use driftless_core::model::{Checkpoint, CheckpointEntry, PartitionId, Position, WalkId};
 
@@ -12,7 +12,7 @@ use crate::diff::key_digest::KeyDigest;
 pub enum Plan {
     /// Pin the source for a new generation. Needed if a lane has no pin yet, if there is a gap, if the copy's scope has
     /// changed, or if the sink's data does not match the lanes' positions.
-    Pin {
+    Begin {
         /// Number of the new generation.
         generation: u64,
         /// Whether to resync instead of copying everything, because the sink may already hold rows.
@@ -37,12 +37,12 @@ fn hashed(text: &str) -> String {
     uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, text.as_bytes()).to_string()
 }
 
-/// Returns the mark for the scope of the copy: the tables and exclusions in `extent`.
+/// Returns the entry for the scope of the copy: the tables and exclusions in `extent`.
 pub fn scope(extent: &str) -> PartitionId {
     CheckpointEntry::Scope(&hashed(extent)).id()
 }
 
-/// Returns the mark that a finished `clone` writes. It holds the digest of the sink's `keys` for the scope `extent`.
+/// Returns the entry that a finished `clone` writes. It holds the digest of the sink's `keys` for the scope `extent`.
 pub fn cloned(extent: &str, keys: &KeyDigest) -> PartitionId {
     CheckpointEntry::Cloned(&format!("{}/{keys}", hashed(extent))).id()
 }
@@ -50,22 +50,22 @@ pub fn cloned(extent: &str, keys: &KeyDigest) -> PartitionId {
 /// Returns whether a finished `clone` has recorded a digest of its keys for the scope `extent`; see [`cloned`].
 pub fn has_key_digest(lanes: &[Checkpoint], extent: &str) -> bool {
     let scope = hashed(extent);
-    marks(lanes).any(|(mark, _)| matches!(mark, CheckpointEntry::Cloned(keys) if keys.starts_with(&scope)))
+    entries(lanes).any(|(entry, _)| matches!(entry, CheckpointEntry::Cloned(keys) if keys.starts_with(&scope)))
 }
 
-/// Returns the mark for the identity of the copied source.
+/// Returns the entry for the identity of the copied source.
 pub fn source(identity: &str) -> PartitionId {
     CheckpointEntry::Source(&hashed(identity)).id()
 }
 
 /// Returns false if the checkpoints show that the copy came from a source other than `identity`.
 pub fn may_come_from(lanes: &[Checkpoint], identity: &str) -> bool {
-    let is_recorded = marks(lanes).any(|(mark, _)| matches!(mark, CheckpointEntry::Source(_)));
+    let is_recorded = entries(lanes).any(|(entry, _)| matches!(entry, CheckpointEntry::Source(_)));
     !is_recorded || lanes.iter().any(|lane| lane.names(&source(identity)))
 }
 
 /// Returns the partitions that a new generation removes from the lanes' checkpoints.
-pub fn replaced_by_pin(lanes: &[Checkpoint]) -> Vec<PartitionId> {
+pub fn obsolete_entries(lanes: &[Checkpoint]) -> Vec<PartitionId> {
     let stays = |name: &PartitionId| {
         matches!(CheckpointEntry::of(name), Some(CheckpointEntry::Loaded | CheckpointEntry::Heartbeat(_)))
     };
@@ -84,7 +84,7 @@ pub fn plan(lanes: &[Checkpoint], extent: &str, lost: bool, foreign: bool) -> Pl
     let pinned = newest > 0 && in_all(&snapshot);
     let covered = in_all(&scope(extent));
     if !pinned || lost || !covered || is_replaced(lanes) {
-        return Plan::Pin { generation: newest + 1, resync: foreign || lanes.iter().any(has_data) };
+        return Plan::Begin { generation: newest + 1, resync: foreign || lanes.iter().any(has_data) };
     }
     let resyncs = in_all(&sweep);
     let ended = |partition: &PartitionId| *met.get(partition) == Position::End;
@@ -102,9 +102,9 @@ pub fn was_consistent(lanes: &[Checkpoint]) -> bool {
     lanes.iter().all(|lane| *lane.get(&settled) == Position::End)
 }
 
-/// Returns whether a mark says that the sink's data does not match the lanes' positions.
+/// Returns whether an entry says that the sink's data does not match the lanes' positions.
 pub fn is_replaced(lanes: &[Checkpoint]) -> bool {
-    marks(lanes).any(|(mark, _)| mark == CheckpointEntry::Replaced)
+    entries(lanes).any(|(entry, _)| entry == CheckpointEntry::Replaced)
 }
 
 /// Returns the number of the newest generation in any lane, or 0 if there is none.
@@ -118,21 +118,21 @@ pub fn newest_clone(lanes: &[Checkpoint]) -> u64 {
 }
 
 fn newest(lanes: &[Checkpoint], walk: fn(u64) -> WalkId) -> u64 {
-    let number = |mark| match mark {
+    let number = |entry| match entry {
         CheckpointEntry::Walk(found) if found == walk(found.number()) => Some(found.number()),
         _ => None,
     };
-    marks(lanes).filter_map(|(mark, _)| number(mark)).max().unwrap_or(0)
+    entries(lanes).filter_map(|(entry, _)| number(entry)).max().unwrap_or(0)
 }
 
-fn marks(lanes: &[Checkpoint]) -> impl Iterator<Item = (CheckpointEntry<'_>, &Position)> {
-    lanes.iter().flat_map(Checkpoint::marks)
+fn entries(lanes: &[Checkpoint]) -> impl Iterator<Item = (CheckpointEntry<'_>, &Position)> {
+    lanes.iter().flat_map(Checkpoint::entries)
 }
 
 /// Returns whether the checkpoint shows that a copy was started. If so, the sink may hold rows that the source no
 /// longer has.
 pub(crate) fn has_data(checkpoint: &Checkpoint) -> bool {
-    checkpoint.marks().any(|(mark, position)| match (mark, mark.walk()) {
+    checkpoint.entries().any(|(entry, position)| match (entry, entry.walk()) {
         // A copy without a pin may have started in a destination that already held rows.
         (_, Some(WalkId::Clone(_))) => true,
         (_, Some(WalkId::Snapshot(_)))
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn a_new_stream_pins_and_a_pinned_one_loads() {
-        assert_eq!(plan(&[lane(&[])], "x", false, false), Plan::Pin { generation: 1, resync: false });
+        assert_eq!(plan(&[lane(&[])], "x", false, false), Plan::Begin { generation: 1, resync: false });
         let pinned = scoped(&[("!snapshot/1", Position::Start), ("p", Position::Start)]);
         assert_eq!(plan(&[pinned], "x", false, false), Plan::Load { generation: 1 });
     }
@@ -168,19 +168,19 @@ mod tests {
     fn pin_counts_only_if_every_lane_has_it() {
         let pinned = scoped(&[("!snapshot/1", Position::Start)]);
         let lanes = [pinned, scoped(&[])];
-        assert_eq!(plan(&lanes, "x", false, false), Plan::Pin { generation: 2, resync: false });
+        assert_eq!(plan(&lanes, "x", false, false), Plan::Begin { generation: 2, resync: false });
     }
 
     #[test]
     fn lanes_that_were_reset_resync() {
         let reset = lane(&[("!snapshot/1", Position::Start), ("!reset", Position::End)]);
-        assert_eq!(plan(&[reset], "other", false, false), Plan::Pin { generation: 2, resync: true });
+        assert_eq!(plan(&[reset], "other", false, false), Plan::Begin { generation: 2, resync: true });
     }
 
     #[test]
     fn lost_position_after_the_first_page_causes_a_resync() {
         let half = scoped(&[("!snapshot/1", Position::Start), ("!snapshot/1/r", Position::at("k"))]);
-        assert_eq!(plan(&[half], "x", true, false), Plan::Pin { generation: 2, resync: true });
+        assert_eq!(plan(&[half], "x", true, false), Plan::Begin { generation: 2, resync: true });
     }
 
     #[test]
@@ -191,18 +191,18 @@ mod tests {
             lane
         };
         let whole = [("!snapshot/3", Position::End), ("!loaded", Position::End)];
-        assert_eq!(plan(&[replaced(&whole)], "x", false, false), Plan::Pin { generation: 4, resync: true });
+        assert_eq!(plan(&[replaced(&whole)], "x", false, false), Plan::Begin { generation: 4, resync: true });
         let begun = replaced(&[("!snapshot/1", Position::Start)]);
-        assert_eq!(plan(&[begun], "x", false, false), Plan::Pin { generation: 2, resync: true });
+        assert_eq!(plan(&[begun], "x", false, false), Plan::Begin { generation: 2, resync: true });
         // Only one of two lanes has got the pin of the resync.
         assert_eq!(
             plan(&[scoped(&whole), replaced(&whole)], "x", false, false),
-            Plan::Pin { generation: 4, resync: true }
+            Plan::Begin { generation: 4, resync: true }
         );
     }
 
     #[test]
-    fn source_of_a_copy_is_known_by_its_mark() {
+    fn source_of_a_copy_is_known_by_its_entry() {
         let end = Position::End;
         let (one, other) = ("pg/7/5", "pg/7/55");
         let marked = lane(&[(source(one).as_str(), end.clone()), ("pg/7/55/slot", Position::at("1"))]);
@@ -220,6 +220,6 @@ mod tests {
         assert_eq!(plan(&[resyncing.clone()], "x", false, false), Plan::Resync { generation: 2 });
         resyncing.advance(&WalkId::Sweep(2).id(), &Position::End);
         assert_eq!(plan(&[resyncing.clone()], "x", false, false), Plan::Follow);
-        assert_eq!(plan(&[resyncing], "another scope", false, false), Plan::Pin { generation: 3, resync: true });
+        assert_eq!(plan(&[resyncing], "another scope", false, false), Plan::Begin { generation: 3, resync: true });
     }
 }

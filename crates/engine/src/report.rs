@@ -9,13 +9,13 @@ use driftless_core::telemetry::{self, names};
 use metrics::{Counter, Gauge, counter, gauge};
 
 use crate::diff::tally::Tally;
-use crate::status::{Shared, Status};
+use crate::status::{Status, StatusHandle};
 
 /// Reports the commits of one lane.
 pub struct LaneReport {
-    pub(crate) stream: String,
+    pub(crate) pipeline: String,
     lane: u16,
-    pub(crate) status: Shared,
+    pub(crate) status: StatusHandle,
     /// Whether the status says that the sink refuses commits.
     is_refused: bool,
     /// How many items the lane left out because their value is empty. The next two fields count the other reasons.
@@ -31,9 +31,9 @@ pub struct LaneReport {
 }
 
 impl LaneReport {
-    /// Creates the reporter for one lane of a stream.
-    pub fn new(stream: &str, lane: u16, status: Shared) -> Self {
-        let stream = stream.to_owned();
+    /// Creates the reporter for one lane of a pipeline.
+    pub fn new(pipeline: &str, lane: u16, status: StatusHandle) -> Self {
+        let pipeline = pipeline.to_owned();
         Self {
             lane,
             status,
@@ -41,19 +41,19 @@ impl LaneReport {
             empty: 0,
             too_large: 0,
             malformed: 0,
-            changes: counter!(names::CHANGES, "pipeline" => stream.clone()),
-            commits: counter!(names::COMMITS, "pipeline" => stream.clone()),
-            bytes: counter!(names::BYTES, "pipeline" => stream.clone()),
-            retries: counter!(names::RETRIES, "pipeline" => stream.clone()),
-            split: counter!(names::SPLIT, "pipeline" => stream.clone()),
-            stream,
+            changes: counter!(names::CHANGES, "pipeline" => pipeline.clone()),
+            commits: counter!(names::COMMITS, "pipeline" => pipeline.clone()),
+            bytes: counter!(names::BYTES, "pipeline" => pipeline.clone()),
+            retries: counter!(names::RETRIES, "pipeline" => pipeline.clone()),
+            split: counter!(names::SPLIT, "pipeline" => pipeline.clone()),
+            pipeline,
         }
     }
 
     /// Reports that the lane has sent a commit.
     pub fn sent(&self, commit: &Commit) {
-        let (stream, lane) = (self.stream.as_str(), self.lane);
-        tracing::trace!(pipeline = stream, lane, number = commit.number, changes = commit.changes.len(), "commit sent");
+        let (pipeline, lane) = (self.pipeline.as_str(), self.lane);
+        tracing::trace!(pipeline, lane, number = commit.number, changes = commit.changes.len(), "commit sent");
     }
 
     /// Reports that the sink has applied a commit.
@@ -64,11 +64,12 @@ impl LaneReport {
             self.bytes.increment(commit.changes.bytes() as u64);
         }
         if self.no_longer_refused() {
-            tracing::info!(pipeline = self.stream, lane = self.lane, "the destination accepts commits again");
+            tracing::info!(pipeline = self.pipeline, lane = self.lane, "the destination accepts commits again");
         }
-        let (stream, lane, number, changes) = (self.stream.as_str(), self.lane, commit.number, commit.changes.len());
+        let (pipeline, lane, number, changes) =
+            (self.pipeline.as_str(), self.lane, commit.number, commit.changes.len());
         // Positions of a walk are keys, which may contain tokens. So only the source's own positions are logged.
-        tracing::trace!(pipeline = stream, lane, number, changes, upto = %commit.upto.tail(), "commit landed");
+        tracing::trace!(pipeline, lane, number, changes, upto = %commit.upto.tail(), "commit landed");
     }
 
     /// Reports items that are left out because the sink cannot hold them.
@@ -83,7 +84,7 @@ impl LaneReport {
             let is_logged = *count == 0 || (*why != LeftOut::Empty && should_log(*count));
             *count = count.saturating_add(1);
             self.status.update(|status| status.left_out += 1);
-            telemetry::unstorable(&self.stream, label, (item, what), is_logged);
+            telemetry::unstorable(&self.pipeline, label, (item, what), is_logged);
         }
     }
 
@@ -92,7 +93,7 @@ impl LaneReport {
     pub fn split(&self, partition: &PartitionId, at: &Position) {
         self.split.increment(1);
         tracing::warn!(
-            pipeline = self.stream, lane = self.lane, %partition, %at,
+            pipeline = self.pipeline, lane = self.lane, %partition, %at,
             "a source transaction is larger than the destination accepts in one commit; writing it in parts"
         );
     }
@@ -104,7 +105,7 @@ impl LaneReport {
         self.status.update(|status| status.refusal = Some(format!("the destination did not accept a commit: {error}")));
         if should_log(attempt) {
             tracing::warn!(
-                pipeline = self.stream, lane = self.lane, attempt, ?pause, %error,
+                pipeline = self.pipeline, lane = self.lane, attempt, ?pause, %error,
                 "the destination did not accept a commit; retrying"
             );
         }
@@ -113,7 +114,7 @@ impl LaneReport {
     /// Reports that the process stops although the sink has not accepted the last commits.
     pub fn gave_up(&self) {
         tracing::warn!(
-            pipeline = self.stream,
+            pipeline = self.pipeline,
             lane = self.lane,
             "stopping although the destination did not accept the last commits; the next start reads their changes \
              again"
@@ -142,54 +143,54 @@ fn should_log(failures: u32) -> bool {
 }
 
 /// Reports that a session has failed, and that the next one starts after `pause`.
-pub fn attempt_ended(stream: &str, error: &Error, failures: u32, pause: Duration) {
+pub fn attempt_ended(pipeline: &str, error: &Error, failures: u32, pause: Duration) {
     if should_log(failures) {
         tracing::warn!(
-            pipeline = stream, ?pause, %error,
+            pipeline, ?pause, %error,
             "the pipeline was interrupted; starting again from the destination's checkpoint"
         );
     }
 }
 
 /// Reports that a pipeline could not list or copy objects, and retries.
-pub fn objects_failed(stream: &str, error: &Error, failures: u32) {
-    counter!(names::RETRIES, "pipeline" => stream.to_owned()).increment(1);
+pub fn objects_failed(pipeline: &str, error: &Error, failures: u32) {
+    counter!(names::RETRIES, "pipeline" => pipeline.to_owned()).increment(1);
     if should_log(failures) {
-        tracing::warn!(pipeline = stream, %error, "objects could not be copied; retrying");
+        tracing::warn!(pipeline, %error, "objects could not be copied; retrying");
     }
 }
 
 /// Reports that `side`, the source or the destination, answers again after it was silent for the time `away`.
-pub fn answers_again(stream: &str, side: &str, away: Duration) {
-    tracing::info!(pipeline = stream, seconds = away.as_secs(), "the {side} answers again");
+pub fn answers_again(pipeline: &str, side: &str, away: Duration) {
+    tracing::info!(pipeline, seconds = away.as_secs(), "the {side} answers again");
 }
 
 /// Reports a gap: the source has lost changes that the sink lacks.
-pub fn gap_opened(stream: &str, reason: &str) {
-    counter!(names::GAPS, "pipeline" => stream.to_owned()).increment(1);
+pub fn gap_opened(pipeline: &str, reason: &str) {
+    counter!(names::GAPS, "pipeline" => pipeline.to_owned()).increment(1);
     tracing::error!(
-        pipeline = stream,
+        pipeline,
         reason,
         "gap: the replica lacks changes that the source no longer sends; starting a resync"
     );
 }
 
 /// Reports that the source was pinned for a new generation, which is a first copy or a resync.
-pub fn pinned(stream: &str, generation: u64, resync: bool, pin: &Checkpoint) {
-    tracing::info!(pipeline = stream, generation, resync, %pin, "recorded the source's position");
+pub fn began(pipeline: &str, generation: u64, resync: bool, snapshot_position: &Checkpoint) {
+    tracing::info!(pipeline, generation, resync, %snapshot_position, "recorded the source's position");
 }
 
 /// Reports that the first copy is complete.
-pub fn loaded(stream: &str, rows: u64, bytes: u64) {
-    tracing::info!(pipeline = stream, rows, bytes, "the initial snapshot is complete; following the source");
+pub fn loaded(pipeline: &str, rows: u64, bytes: u64) {
+    tracing::info!(pipeline, rows, bytes, "the initial snapshot is complete; following the source");
 }
 
 /// Reports the result of a finished comparison of both stores.
-pub fn compared(stream: &str, tally: &Tally) {
+pub fn compared(pipeline: &str, tally: &Tally) {
     let Tally { compared, missing, different, extra, kept } = *tally;
-    counter!(names::REPAIRED, "pipeline" => stream.to_owned()).increment(tally.repaired());
+    counter!(names::REPAIRED, "pipeline" => pipeline.to_owned()).increment(tally.repaired());
     tracing::info!(
-        pipeline = stream,
+        pipeline,
         compared,
         missing,
         different,
@@ -201,10 +202,10 @@ pub fn compared(stream: &str, tally: &Tally) {
 
 /// Warns that a resync has kept rows that only the sink has. Another program may own them, or the source may have
 /// removed them during the gap.
-pub fn kept(stream: &str, kept: u64) {
+pub fn kept(pipeline: &str, kept: u64) {
     if kept > 0 {
         tracing::warn!(
-            pipeline = stream,
+            pipeline,
             kept,
             "driftless kept rows that only the destination has; the source may have removed some of them during the \
              gap; to remove them all, set `prune: true` and run `driftless verify --repair`"
@@ -212,19 +213,19 @@ pub fn kept(stream: &str, kept: u64) {
     }
 }
 
-/// Warns that the destination holds another writer's data, and that `force` allows the stream to overwrite it.
-pub fn written_over(stream: &str) {
+/// Warns that the destination holds another writer's data, and that `force` allows the pipeline to overwrite it.
+pub fn written_over(pipeline: &str) {
     tracing::warn!(
-        pipeline = stream,
+        pipeline,
         "the destination holds data that this pipeline did not write; `force` is set, so driftless overwrites items \
          with the same keys, which may include a cluster's certificate authorities"
     );
 }
 
-/// Reports that another process owns the stream, so that this one stands by.
-pub fn standing_by(stream: &str, owner: &str, takeover: Duration) {
+/// Reports that another process owns the pipeline, so that this one stands by.
+pub fn passive(pipeline: &str, owner: &str, takeover: Duration) {
     tracing::warn!(
-        pipeline = stream,
+        pipeline,
         owner,
         "another process owns this pipeline; standing by; this process takes over if the owner is silent for {} s",
         takeover.as_secs_f64()
@@ -232,24 +233,24 @@ pub fn standing_by(stream: &str, owner: &str, takeover: Duration) {
 }
 
 /// Reports that the configuration has another number of lanes, and the `obstacle` to changing it now.
-pub fn lane_count(stream: &str, from: u16, to: u16, obstacle: Option<&Error>) {
+pub fn lane_count(pipeline: &str, from: u16, to: u16, obstacle: Option<&Error>) {
     match obstacle {
-        None => tracing::warn!(pipeline = stream, from, to, "`lanes` has changed; resyncing the replica"),
-        Some(error) => tracing::warn!(pipeline = stream, from, to, %error, "keeping the old `lanes` for now"),
+        None => tracing::warn!(pipeline, from, to, "`lanes` has changed; resyncing the replica"),
+        Some(error) => tracing::warn!(pipeline, from, to, %error, "keeping the old `lanes` for now"),
     }
 }
 
-/// Reports that this process has claimed the stream.
-pub fn claimed(stream: &str, epoch: u64) {
-    tracing::info!(pipeline = stream, epoch, "claimed the pipeline");
+/// Reports that this process has claimed the pipeline.
+pub fn claimed(pipeline: &str, epoch: u64) {
+    tracing::info!(pipeline, epoch, "claimed the pipeline");
 }
 
 /// Reports that the sink has become consistent, or no longer is.
-pub fn consistency(stream: &str, consistent: bool) {
+pub fn consistency(pipeline: &str, consistent: bool) {
     if consistent {
-        tracing::info!(pipeline = stream, "the replica is consistent");
+        tracing::info!(pipeline, "the replica is consistent");
     } else {
-        tracing::warn!(pipeline = stream, "the replica is not consistent");
+        tracing::warn!(pipeline, "the replica is not consistent");
     }
 }
 
@@ -261,7 +262,7 @@ pub fn status(gauges: &Gauges, status: &Status) {
     gauges.rows.set(status.walk.rows as f64);
 }
 
-/// The gauges of one stream.
+/// The gauges of one pipeline.
 pub struct Gauges {
     consistent: Gauge,
     lag_seconds: Gauge,
@@ -270,16 +271,16 @@ pub struct Gauges {
 }
 
 impl Gauges {
-    /// Creates the gauges of a stream.
-    pub fn new(stream: &str) -> Self {
-        let stream = stream.to_owned();
+    /// Creates the gauges of a pipeline.
+    pub fn new(pipeline: &str) -> Self {
+        let pipeline = pipeline.to_owned();
         // Create the counter now: monitoring sees no increase in a counter that first appears with its first gap.
-        counter!(names::GAPS, "pipeline" => stream.clone()).increment(0);
+        counter!(names::GAPS, "pipeline" => pipeline.clone()).increment(0);
         Self {
-            consistent: gauge!(names::CONSISTENT, "pipeline" => stream.clone()),
-            lag_seconds: gauge!(names::LAG_SECONDS, "pipeline" => stream.clone()),
-            epoch: gauge!(names::EPOCH, "pipeline" => stream.clone()),
-            rows: gauge!(names::WALK_ROWS, "pipeline" => stream),
+            consistent: gauge!(names::CONSISTENT, "pipeline" => pipeline.clone()),
+            lag_seconds: gauge!(names::LAG_SECONDS, "pipeline" => pipeline.clone()),
+            epoch: gauge!(names::EPOCH, "pipeline" => pipeline.clone()),
+            rows: gauge!(names::WALK_ROWS, "pipeline" => pipeline),
         }
     }
 }

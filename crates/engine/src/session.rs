@@ -102,7 +102,7 @@ async fn sit_out(claimed: &mut ClaimedLanes<'_>, error: Error, failures: u32) ->
     if !claimed.idle(is_away).await? {
         return Err(error);
     }
-    report::attempt_ended(pipeline.settings.stream.as_str(), &error, failures, pause);
+    report::attempt_ended(pipeline.settings.id.as_str(), &error, failures, pause);
     claimed.idle(pipeline.clock.sleep(pause)).await
 }
 
@@ -124,16 +124,16 @@ async fn run_phases(
 ) -> Result<Infallible> {
     let pipeline = claimed.pipeline;
     if let Some(step) = claimed.ended.recovery_step() {
-        claimed.mark(&step.forget, &step.upto).await?;
+        claimed.edit_checkpoint(&step.forget, &step.upto).await?;
     }
     let mut plan = plan::plan(lanes, &pipeline.settings.scope.extent, has_gap, claimed.foreign);
-    if let Plan::Pin { resync: resync @ false, .. } = &mut plan {
+    if let Plan::Begin { resync: resync @ false, .. } = &mut plan {
         *resync = preflight::is_seeded(pipeline).await?;
     }
-    let first = matches!(plan, Plan::Pin { resync: false, .. } | Plan::Load { .. });
+    let first = matches!(plan, Plan::Begin { resync: false, .. } | Plan::Load { .. });
     let was_consistent = plan == Plan::Follow && plan::was_consistent(lanes);
     claimed.signals.read_ahead.set_consistent(was_consistent);
-    if matches!(plan, Plan::Pin { generation: 1, .. }) {
+    if matches!(plan, Plan::Begin { generation: 1, .. }) {
         pipeline.source_store.begin().await?;
     }
     if preflight::needs_source_check(&plan, claimed.foreign) {
@@ -149,13 +149,13 @@ async fn run_phases(
         Err(error) if error.fault().is_recoverable() && was_consistent => Vec::new(),
         tables => tables?,
     };
-    if !matches!(plan, Plan::Pin { .. }) {
+    if !matches!(plan, Plan::Begin { .. }) {
         covered_tables::prove(claimed, lanes, &tables).await?;
     }
     waiting(PREPARE, pipeline.sink.prepare(pipeline.converter.sink_tables(&tables), first)).await?;
-    if let Plan::Pin { generation, resync } = plan {
+    if let Plan::Begin { generation, resync } = plan {
         // The pin may have added new tables to the stream.
-        tables = pin(claimed, generation, resync, lanes).await?;
+        tables = snapshot_position(claimed, generation, resync, lanes).await?;
         waiting(PREPARE, pipeline.sink.prepare(pipeline.converter.sink_tables(&tables), first)).await?;
         plan = if resync { Plan::Resync { generation } } else { Plan::Load { generation } };
     }
@@ -182,8 +182,8 @@ pub(crate) async fn run_once(pipeline: &Pipeline, record: Option<PipelineRecord>
 }
 
 /// Pins the source for a new generation, which is a first copy or a resync. Every lane commits the pin and removes the
-/// marks of earlier generations. Returns the tables that the new generation covers.
-async fn pin(
+/// entries of earlier generations. Returns the tables that the new generation covers.
+async fn snapshot_position(
     claimed: &mut ClaimedLanes<'_>,
     generation: u64,
     resync: bool,
@@ -193,26 +193,27 @@ async fn pin(
     claimed.set_phase(if resync { Phase::of_resync(generation).0 } else { Phase::Snapshot }, Reason::Preparing);
     let scope = plan::scope(&pipeline.settings.scope.extent);
     if lanes.iter().any(|lane| lane.names(&scope)) {
-        // Remove the scope's mark first, so that the next session pins again if this one crashes. Otherwise the source
+        // Remove the scope's entry first, so that the next session pins again if this one crashes. Otherwise the source
         // might accept the old position after the new pin, and the next session would miss the gap.
-        claimed.mark(std::slice::from_ref(&scope), &[]).await?;
+        claimed.edit_checkpoint(std::slice::from_ref(&scope), &[]).await?;
     }
-    let pin = if generation == 1 { pipeline.source.pin() } else { pipeline.source.repin() };
-    let pin = waiting("the source to keep its changes for this pipeline", pin).await?;
+    let snapshot_position =
+        if generation == 1 { pipeline.source.snapshot_position() } else { pipeline.source.resync_position() };
+    let snapshot_position = waiting("the source to keep its changes for this pipeline", snapshot_position).await?;
     let tables = waiting(TABLES, pipeline.source_store.tables()).await?;
     let walk = WalkId::Snapshot(generation);
     let mut upto = vec![(walk.id(), Position::Start), (scope, Position::End)];
-    upto.extend(covered_tables::marks(pipeline.source_store.as_ref(), &tables));
-    upto.extend(preflight::mark(pipeline).await?);
-    upto.extend(pin.iter().map(|(partition, position)| (partition.clone(), position.clone())));
+    upto.extend(covered_tables::entries(pipeline.source_store.as_ref(), &tables));
+    upto.extend(preflight::source_entry(pipeline).await?);
+    upto.extend(snapshot_position.iter().map(|(partition, position)| (partition.clone(), position.clone())));
     // A resync scans each table in one piece, because finding split points may take a thousand requests.
     // Otherwise use four times as many ranges as are read at once, so that the copy's duration can soon be estimated.
     let count = if resync { 1 } else { (4 * pipeline.settings.parallel).clamp(1, RANGES_MAX) };
-    upto.extend(snapshot::range_marks(walk, &pipeline.source_store.ranges(count).await?));
+    upto.extend(snapshot::range_entries(walk, &pipeline.source_store.ranges(count).await?));
     if resync {
         upto.push((WalkId::Sweep(generation).id(), Position::Start));
     }
-    claimed.mark(&plan::replaced_by_pin(lanes), &upto).await?;
-    report::pinned(pipeline.settings.stream.as_str(), generation, resync, &pin);
+    claimed.edit_checkpoint(&plan::obsolete_entries(lanes), &upto).await?;
+    report::began(pipeline.settings.id.as_str(), generation, resync, &snapshot_position);
     Ok(tables)
 }

@@ -16,7 +16,7 @@ pub enum Phase {
     #[default]
     Starting,
     /// Another process owns the stream; this one waits.
-    Standby,
+    Passive,
     /// The first copy is under way.
     Snapshot,
     /// Follows the source, but is behind.
@@ -56,7 +56,7 @@ pub struct Walk {
 /// A snapshot of a pipeline's status.
 #[derive(Clone, Debug, Default)]
 pub struct Status {
-    /// Stream name.
+    /// Pipeline name.
     pub name: String,
     /// What the pipeline is doing.
     pub phase: Phase,
@@ -130,7 +130,7 @@ impl Status {
 
 /// The status of a pipeline, which other tasks can read. All clones share one status.
 #[derive(Clone, Debug, Default)]
-pub struct Shared(Arc<Inner>);
+pub struct StatusHandle(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -142,7 +142,7 @@ struct Inner {
     unconfirmed: Mutex<Option<Duration>>,
 }
 
-impl Shared {
+impl StatusHandle {
     /// Creates the status of a stream that does not run yet.
     pub fn new(name: &str) -> Self {
         let status = Mutex::new(Status { name: name.to_owned(), ..Status::default() });

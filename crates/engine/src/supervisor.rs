@@ -1,4 +1,4 @@
-//! Keeps a pipeline running: waits until this process may claim the stream, runs a session, and retries after errors.
+//! Keeps a pipeline running: waits until this process may claim the pipeline, runs a session, and retries after errors.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use futures_util::FutureExt as _;
 use tokio::sync::mpsc;
 
+use crate::passive::Passive;
 use crate::phase::copy_once::Copied;
 use crate::pipeline::{Pipeline, RepairRequest};
 use crate::reason::Reason;
 use crate::retry::{self, Reaction};
-use crate::standby::Standby;
 use crate::status::Phase;
 use crate::{preflight, report, session};
 
@@ -30,7 +30,7 @@ impl Pipeline {
                 never = self.track_silence() => match never {},
             }
         };
-        let result = of_pipeline(self.settings.stream.as_str().into(), work).await;
+        let result = of_pipeline(self.settings.id.as_str().into(), work).await;
         let result = match result {
             Err(error) if error.fault() == Fault::Stopped && self.is_stopping() => Ok(()),
             Err(error) if error.fault() == Fault::Stopped => Err(unexpected_stop()),
@@ -44,14 +44,14 @@ impl Pipeline {
             status.reason = result.as_ref().err().map(|error| Reason::Failed(error.to_string()));
             status.clone()
         });
-        report::status(&report::Gauges::new(self.settings.stream.as_str()), &status);
+        report::status(&report::Gauges::new(self.settings.id.as_str()), &status);
         result
     }
 
     /// Copies everything once, removes the sink's rows that the source does not have, and ends. Returns `None` if the
     /// pipeline was told to stop first.
     pub async fn run_once(&self) -> Result<Option<Copied>> {
-        of_pipeline(self.settings.stream.as_str().into(), self.retry_clone()).await
+        of_pipeline(self.settings.id.as_str().into(), self.retry_clone()).await
     }
 
     async fn retry_clone(&self) -> Result<Option<Copied>> {
@@ -73,7 +73,7 @@ impl Pipeline {
                 Reaction::Stop | Reaction::Resync => return Err(error),
                 Reaction::Retry(_) | Reaction::Restart(_) if failures > COPY_TRIES => return Err(error),
                 Reaction::Retry(pause) | Reaction::Restart(pause) => {
-                    report::attempt_ended(self.settings.stream.as_str(), &error, failures, pause);
+                    report::attempt_ended(self.settings.id.as_str(), &error, failures, pause);
                     if self.pause(pause).await.is_err() {
                         return Ok(None);
                     }
@@ -84,7 +84,7 @@ impl Pipeline {
 
     /// Reports for how long either side has not answered, and raises the lag, even if no session is running.
     async fn track_silence(&self) -> std::convert::Infallible {
-        let gauges = report::Gauges::new(self.settings.stream.as_str());
+        let gauges = report::Gauges::new(self.settings.id.as_str());
         loop {
             self.clock.sleep(self.settings.timing.periods.tick).await;
             let stall = self.status.stall(self.clock.now(), self.settings.timing.limits.silence);
@@ -106,7 +106,7 @@ impl Pipeline {
     }
 
     async fn retry_sessions(&self, repairs: &mut mpsc::Receiver<RepairRequest>) -> Result<()> {
-        let stream = self.settings.stream.as_str();
+        let id = self.settings.id.as_str();
         let mut gap = None;
         let mut failures = 0;
         // When the destination stopped answering.
@@ -116,7 +116,7 @@ impl Pipeline {
             let result = match self.unless_stopped(Box::pin(self.wait_until_claimable())).await {
                 Ok(record) => {
                     if let Some(since) = away.take() {
-                        report::answers_again(stream, "destination", self.clock.now().saturating_sub(since));
+                        report::answers_again(id, "destination", self.clock.now().saturating_sub(since));
                     }
                     session::run(self, record, &mut gap, repairs, &mut made_progress).await
                 }
@@ -133,17 +133,17 @@ impl Pipeline {
                 return Err(if would_retry { Error::stopped() } else { error });
             }
             failures = if made_progress { 0 } else { failures + 1 };
-            // A stream whose frontier has no position of the source has never followed the source.
+            // A pipeline whose frontier has no position of the source has never followed the source.
             let has_worked = !self.status.get().frontier.tail().is_empty();
             let reaction = retry::of_attempt(error.fault(), failures, has_worked, self.settings.timing.periods.retry);
             let pause = match reaction {
                 Reaction::Stop => return Err(error),
-                // Not a gap yet: another process may have continued the stream. The next session checks that after its
-                // claim. Pause first, because the source may lose each new position right away.
+                // Not a gap yet: another process may have continued the pipeline. The next session checks that after
+                // its claim. Pause first, because the source may lose each new position right away.
                 Reaction::Resync => retry::pause(failures, self.settings.timing.periods.retry),
                 Reaction::Retry(pause) | Reaction::Restart(pause) => pause,
             };
-            report::attempt_ended(stream, &error, failures, pause);
+            report::attempt_ended(id, &error, failures, pause);
             self.status.update(|status| {
                 status.consistent &= reaction != Reaction::Resync;
                 status.reason = Some(Reason::Failed(error.to_string()));
@@ -152,16 +152,16 @@ impl Pipeline {
         }
     }
 
-    /// Waits until this process may claim the stream. Returns the stream's record.
+    /// Waits until this process may claim the pipeline. Returns the pipeline's record.
     async fn wait_until_claimable(&self) -> Result<Option<PipelineRecord>> {
-        let mut standby = Standby::new(self.settings.timing.limits.takeover);
+        let mut passive = Passive::new(self.settings.timing.limits.takeover);
         let mut reported = false;
         loop {
-            let record = self.status.confirmed(self.clock.now(), self.sink.inspect(&self.settings.stream));
+            let record = self.status.confirmed(self.clock.now(), self.sink.inspect(&self.settings.id));
             let record = waiting("the destination to say who owns the pipeline", record).await?;
             let settings = &self.settings;
             self.refuse_if_superseded(record.as_ref())?;
-            if standby.may_claim(record.as_ref(), &settings.owner, settings.permissions.takeover, self.clock.now()) {
+            if passive.may_claim(record.as_ref(), &settings.owner, settings.permissions.takeover, self.clock.now()) {
                 // A forced copy may still hold the identity of the data that it replaces.
                 let is_taken = |record: &PipelineRecord| record.owner != settings.owner && !record.foreign;
                 if settings.permissions.takeover && record.as_ref().is_some_and(is_taken) {
@@ -176,21 +176,21 @@ impl Pipeline {
                 reported = true;
                 self.refuse_name_clash(record.as_ref()).await?;
                 let owner = record.as_ref().map(|record| record.owner.0.clone()).unwrap_or_default();
-                report::standing_by(settings.stream.as_str(), &owner, settings.timing.limits.takeover);
+                report::passive(settings.id.as_str(), &owner, settings.timing.limits.takeover);
                 self.status.update(|status| {
-                    status.phase = Phase::Standby;
+                    status.phase = Phase::Passive;
                     status.reason = Some(Reason::OwnedBy(owner));
                 });
             }
-            // Publish the copy's checkpoint, because an operator may ask a standby for it.
+            // Publish the copy's checkpoint, because an operator may ask a passive process for it.
             self.status.update(|status| status.frontier = record.map(|record| record.frontier()).unwrap_or_default());
             self.clock.sleep(self.settings.timing.periods.tick).await;
         }
     }
 
-    /// Fails if the destination already has a stream of this name from another source. Call it before this process
-    /// becomes a standby, or takes over. Otherwise two pipelines with the same name would keep taking the stream from
-    /// each other. If the source does not answer, the check passes.
+    /// Fails if the destination already has a pipeline of this name from another source. Call it before this process
+    /// becomes a passive process, or takes over. Otherwise two pipelines with the same name would keep taking the
+    /// pipeline from each other. If the source does not answer, the check passes.
     async fn refuse_name_clash(&self, record: Option<&PipelineRecord>) -> Result<()> {
         let refused = tokio::select! {
             biased;
@@ -200,8 +200,8 @@ impl Pipeline {
         refused.or_else(|error| if error.fault() == Fault::Config { Err(error) } else { Ok(()) })
     }
 
-    /// Makes a `Fenced` error transient if this process never owned the stream. In that case another process has won
-    /// the race to claim the stream. A standby then stays a standby, and a takeover tries again.
+    /// Makes a `Fenced` error transient if this process never owned the pipeline. In that case another process has won
+    /// the race to claim the pipeline. A passive process then stays a passive process, and a takeover tries again.
     fn transient_if_race_lost(&self, error: Error) -> Error {
         let owned = self.status.get().epoch > 0;
         if error.fault() != Fault::Fenced || owned {
@@ -210,7 +210,7 @@ impl Pipeline {
         Error::transient("cannot take over the pipeline: another process claimed it first").because(error)
     }
 
-    /// Fails if this process owned the stream, and another process has claimed it since. The last session may have
+    /// Fails if this process owned the pipeline, and another process has claimed it since. The last session may have
     /// ended without noticing that.
     fn refuse_if_superseded(&self, record: Option<&PipelineRecord>) -> Result<()> {
         let ours = self.status.get().epoch;
@@ -222,14 +222,14 @@ impl Pipeline {
                 "cannot continue pipeline {}: its record is gone from the destination, because an operator removed the \
                  record or emptied the destination; driftless writes nothing more there; to copy everything again, \
                  start `run` again",
-                self.settings.stream
+                self.settings.id
             )));
         };
         let epoch = record.lanes.iter().map(|lane| lane.epoch).max().unwrap_or(0);
         if epoch <= ours || record.owner == self.settings.owner {
             return Ok(());
         }
-        Err(Error::fenced(format!("cannot continue pipeline {}: another process has claimed it", self.settings.stream)))
+        Err(Error::fenced(format!("cannot continue pipeline {}: another process has claimed it", self.settings.id)))
     }
 
     async fn pause(&self, pause: Duration) -> Result<()> {

@@ -12,7 +12,7 @@ use crate::layout::Keys;
 use crate::ledger;
 use crate::limits::{MeasuredLimits, TxnSize};
 use crate::options::{Options, Role};
-use crate::read::Reader;
+use crate::read::KeyReader;
 
 /// The assumed speed of a first copy over a slow network, in keys per second. A local copy is ten times as fast.
 const KEYS_PER_SECOND: u64 = 4_000;
@@ -108,7 +108,7 @@ async fn check_keys(cluster: &Cluster, live: &Connection, found: &mut Vec<Findin
             "run `etcdctl auth enable`",
         ));
     }
-    let reader = Reader::new(cluster);
+    let reader = KeyReader::new(cluster);
     let or_error = |checked: Result<Option<Finding>>| checked.unwrap_or_else(|error| Some(Finding::of_error(&error)));
     found.extend(or_error(check_key_count(&reader).await));
     if options.role == Role::Sink {
@@ -118,7 +118,7 @@ async fn check_keys(cluster: &Cluster, live: &Connection, found: &mut Vec<Findin
 }
 
 /// Checks that the keys can be read. A source must also have keys, and enough history for a first copy.
-async fn check_key_count(reader: &Reader) -> Result<Option<Finding>> {
+async fn check_key_count(reader: &KeyReader) -> Result<Option<Finding>> {
     let options = reader.cluster.options();
     let (count, _) = reader.count(reader.keys.first(b""), reader.keys.end(b"")).await?;
     if options.role == Role::Source && count == 0 {
@@ -143,7 +143,7 @@ async fn check_key_count(reader: &Reader) -> Result<Option<Finding>> {
 
 /// Warns if the prefix also matches keys that may belong to another program. For the prefix `/app`, such a key is
 /// `/app-billing/x`, but not `/app/x`.
-async fn check_prefix(reader: &Reader) -> Result<Option<Finding>> {
+async fn check_prefix(reader: &KeyReader) -> Result<Option<Finding>> {
     let prefix = reader.cluster.options().prefix.as_str();
     if reader.keys.layout() != Layout::Raw || prefix.is_empty() || prefix.ends_with('/') {
         return Ok(None);
@@ -163,7 +163,7 @@ async fn check_prefix(reader: &Reader) -> Result<Option<Finding>> {
 /// Estimates how many seconds of history the cluster keeps, at the current write rate. Returns `None` if the cluster
 /// has never compacted, or is idle. etcd does not report its history's length, so this function searches for the oldest
 /// readable revision.
-async fn history(reader: &Reader) -> Result<Option<u64>> {
+async fn history(reader: &KeyReader) -> Result<Option<u64>> {
     const ATTEMPT: &str = "find out how far back the history reaches";
     let (_, newest) = reader.newest().await?;
     // The newest revision known to be compacted, and the oldest known to be readable.
@@ -185,7 +185,7 @@ async fn history(reader: &Reader) -> Result<Option<u64>> {
 
 /// Checks whether the user may write to a destination, and how much one transaction can hold.
 async fn check_writing(cluster: &Cluster, data: Vec<u8>, found: &mut Vec<Finding>) {
-    for (what, key) in [("the keys under `prefix`", data), ("driftless' own records", ledger::streams())] {
+    for (what, key) in [("the keys under `prefix`", data), ("driftless' own records", ledger::pipelines())] {
         // A key's version is never below 0, so this writes nothing. The server still checks the permission.
         let never = Compare::version(key.clone(), CompareOp::Less, 0);
         let txn = Txn::new().when([never]).and_then([TxnOp::put(key, "", None)]);

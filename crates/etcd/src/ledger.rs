@@ -1,4 +1,4 @@
-//! Encodes and decodes the records of a stream in its destination cluster: keys and values under [`OURS`]. Pure.
+//! Encodes and decodes the records of a pipeline in its destination cluster: keys and values under [`OURS`]. Pure.
 //!
 //! | key | value |
 //! |---|---|
@@ -6,7 +6,7 @@
 //! | `pipeline/<name>` | the manifest |
 //! | `lane/<name>/<floor>/<lane>/epoch` | the lane's epoch |
 //! | `…/number` | number of the last applied commit |
-//! | `…/beat` | the heartbeat: an epoch and a count |
+//! | `…/beat` | the keepalive: an epoch and a count |
 //! | `…/at/<slot>` | JSON: partition → position |
 //!
 //! A commit checks the lane's `epoch` and `number`, and raises `number`. So the commits of a lane are applied in the
@@ -20,7 +20,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use driftless_core::conditional::StoredStream;
+use driftless_core::conditional::StoredPipeline;
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::slot_of;
 use driftless_core::model::document::damaged;
@@ -36,26 +36,26 @@ pub const SLOTS: usize = 8;
 
 /// The record of a claimed lane.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Lane {
+pub struct StoredLane {
     pub epoch: u64,
-    /// The revision that created the lane's keys. It changes if the stream is forgotten and created again.
+    /// The revision that created the lane's keys. It changes if the pipeline is forgotten and created again.
     pub create_revision: i64,
     pub number: u64,
-    /// The last heartbeat: the epoch of the writer that sent it, and the heartbeat counter.
-    pub heartbeat: (u64, u64),
+    /// The last keepalive: the epoch of the writer that sent it, and the keepalive counter.
+    pub keepalive: (u64, u64),
     pub checkpoint: Checkpoint,
     /// Whether the keys `epoch` and `number` were found.
     whole: (bool, bool),
 }
 
-/// The part of a stream's record that only the etcd backend needs.
+/// The part of a pipeline's record that only the etcd backend needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Own {
-    /// The etcd revision at which the stream's record was last written. Each claim writes the record.
+    /// The etcd revision at which the pipeline's record was last written. Each claim writes the record.
     pub revision: i64,
 }
 
-/// Builds the keys of a stream's records.
+/// Builds the keys of a pipeline's records.
 #[derive(Clone, Debug)]
 pub struct Names {
     name: String,
@@ -67,9 +67,9 @@ pub struct LaneNames {
     root: String,
 }
 
-/// Returns the key prefix of all stream records.
-pub fn streams() -> Vec<u8> {
-    under("stream/")
+/// Returns the key prefix of all pipeline records.
+pub fn pipelines() -> Vec<u8> {
+    under("pipeline/")
 }
 
 /// Returns the key of the control record of the data under `prefix`.
@@ -78,16 +78,16 @@ pub fn control(prefix: &str) -> Vec<u8> {
 }
 
 impl Names {
-    /// Builds the keys of this stream.
-    pub fn new(stream: &PipelineId) -> Self {
-        // Ordinary stream names need no escaping.
+    /// Builds the keys of this pipeline.
+    pub fn new(pipeline: &PipelineId) -> Self {
+        // Ordinary pipeline names need no escaping.
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         let escape = |c: char| if plain(c) { c.to_string() } else { format!("%{:X}", u32::from(c)) };
-        Self { name: stream.as_str().chars().map(escape).collect() }
+        Self { name: pipeline.as_str().chars().map(escape).collect() }
     }
 
-    pub fn stream(&self) -> Vec<u8> {
-        under(&format!("stream/{}", self.name))
+    pub fn pipeline(&self) -> Vec<u8> {
+        under(&format!("pipeline/{}", self.name))
     }
 
     /// Returns the common prefix of the keys of all lanes.
@@ -99,18 +99,18 @@ impl Names {
         LaneNames { root: format!("lane/{}/{floor}/{lane}/", self.name) }
     }
 
-    /// Decodes a stream's record from the row of its manifest, and the `rows` of its lanes.
-    pub fn read(&self, manifest: &PbKeyValue, rows: &[PbKeyValue]) -> Result<StoredStream<Own>> {
+    /// Decodes a pipeline's record from the row of its manifest, and the `rows` of its lanes.
+    pub fn read(&self, manifest: &PbKeyValue, rows: &[PbKeyValue]) -> Result<StoredPipeline<Own>> {
         let mut record = PipelineRecord::from_manifest(&manifest.value)?;
         for (number, lane) in (0..).zip(&mut record.lanes) {
             let names = self.lane(record.floor, number);
             let root = names.all();
             let mut rows = rows.iter().filter(|row| row.key.starts_with(&root)).peekable();
             if rows.peek().is_some() {
-                *lane = Lane::read(&names, rows)?.record();
+                *lane = StoredLane::read(&names, rows)?.record();
             }
         }
-        Ok(StoredStream { record, own: Own { revision: manifest.mod_revision } })
+        Ok(StoredPipeline { record, own: Own { revision: manifest.mod_revision } })
     }
 }
 
@@ -123,7 +123,7 @@ impl LaneNames {
         under(&format!("{}number", self.root))
     }
 
-    pub fn heartbeat(&self) -> Vec<u8> {
+    pub fn keepalive(&self) -> Vec<u8> {
         under(&format!("{}beat", self.root))
     }
 
@@ -137,7 +137,7 @@ impl LaneNames {
     }
 }
 
-impl Lane {
+impl StoredLane {
     fn take(&mut self, what: &str, row: &PbKeyValue) -> Result<()> {
         match what {
             "epoch" => {
@@ -147,7 +147,7 @@ impl Lane {
             "beat" => {
                 let text = std::str::from_utf8(&row.value).map_err(|_| damaged())?;
                 let (epoch, count) = text.split_once(' ').ok_or_else(damaged)?;
-                self.heartbeat = (number(epoch.as_bytes())?, number(count.as_bytes())?);
+                self.keepalive = (number(epoch.as_bytes())?, number(count.as_bytes())?);
             }
             _ if what.starts_with("at/") => {
                 self.checkpoint.merge(&serde_json::from_slice(&row.value).map_err(|_| damaged())?)
@@ -169,8 +169,8 @@ impl Lane {
     }
 
     pub fn record(&self) -> LaneRecord {
-        let heartbeat = if self.heartbeat.0 == self.epoch { self.heartbeat.1 } else { 0 };
-        LaneRecord { epoch: self.epoch, number: self.number, heartbeat, checkpoint: self.checkpoint.clone() }
+        let keepalive = if self.keepalive.0 == self.epoch { self.keepalive.1 } else { 0 };
+        LaneRecord { epoch: self.epoch, number: self.number, keepalive, checkpoint: self.checkpoint.clone() }
     }
 }
 
@@ -217,7 +217,7 @@ mod tests {
     fn record_keys_and_values_are_stable() {
         let names = Names::new(&PipelineId::new("a-b/c"));
         let text = |key: Vec<u8>| String::from_utf8(key).unwrap();
-        assert_eq!(text(names.stream()), "/driftless/stream/a-b%2Fc");
+        assert_eq!(text(names.pipeline()), "/driftless/pipeline/a-b%2Fc");
 
         let lane = names.lane(3, 1);
         assert_eq!(text(lane.epoch()), "/driftless/lane/a-b%2Fc/3/1/epoch");
@@ -235,7 +235,7 @@ mod tests {
             row(old.number(), b"9"),
             row(new.epoch(), b"8"),
             row(new.number(), b"4711"),
-            row(new.heartbeat(), b"8 2"),
+            row(new.keepalive(), b"8 2"),
         ];
         let used: Vec<_> = (0..SLOTS).filter_map(|n| Some((n, slot(&checkpoint, n).unwrap()?))).collect();
         assert_eq!(used.len(), SLOTS, "the partitions must use every slot");
@@ -244,14 +244,14 @@ mod tests {
         let scope = driftless_core::model::Scope { layout: "l".into(), extent: "e".into(), lanes: 2, history: None };
         let new = PipelineRecord::new(driftless_core::model::Owner("o".into()), scope);
         let manifest = PipelineRecord { floor: 3, start: base.clone(), ..new }.manifest();
-        let read = |rows: Vec<_>| names.read(&row(names.stream(), manifest.as_bytes()), &rows);
+        let read = |rows: Vec<_>| names.read(&row(names.pipeline(), manifest.as_bytes()), &rows);
         let known = read(rows.clone()).unwrap();
         assert_eq!(known.own, Own { revision: 9 });
         let record = known.record;
         assert_eq!(record.lanes[0], LaneRecord { checkpoint: base.clone(), ..LaneRecord::default() });
         assert_eq!(
             record.lanes[1],
-            LaneRecord { epoch: 8, number: 4711, heartbeat: 2, checkpoint: checkpoint.clone() }
+            LaneRecord { epoch: 8, number: 4711, keepalive: 2, checkpoint: checkpoint.clone() }
         );
 
         rows.retain(|row| !row.key.ends_with(b"number") || row.key.starts_with(&old.all()));

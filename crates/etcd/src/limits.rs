@@ -149,7 +149,7 @@ async fn ops(cluster: &Cluster) -> Result<usize> {
 
 async fn accepts_ops(cluster: &Cluster, count: usize) -> Result<bool> {
     const ATTEMPT: &str = "find out how many operations a transaction may have";
-    let compare = Compare::version(ledger::streams(), CompareOp::Equal, 0);
+    let compare = Compare::version(ledger::pipelines(), CompareOp::Equal, 0);
     match cluster.try_ask(ATTEMPT, |live| live.txn(Txn::new().when(vec![compare.clone(); count]))).await? {
         Ok(_) => Ok(true),
         Err(error) if matches!(cause(&error), Cause::TooManyOps | Cause::RequestTooLarge) => Ok(false),

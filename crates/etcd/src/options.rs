@@ -24,7 +24,7 @@ pub enum Role {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// The pipeline's name.
-    pub stream: String,
+    pub pipeline: String,
     /// Which side the cluster is on.
     pub role: Role,
     /// The addresses of the configured members, each with scheme, host and port.
@@ -55,9 +55,9 @@ pub struct Options {
 
 impl Options {
     /// Returns the default options for a prefix of the cluster with these peers.
-    pub fn new(stream: &str, role: Role, peers: &[String], prefix: &str) -> Self {
+    pub fn new(pipeline: &str, role: Role, peers: &[String], prefix: &str) -> Self {
         Self {
-            stream: stream.to_owned(),
+            pipeline: pipeline.to_owned(),
             role,
             peers: peers.to_vec(),
             prefix: prefix.to_owned(),

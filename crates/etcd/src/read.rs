@@ -33,7 +33,7 @@ const MAX_OPS: usize = 128;
 
 /// Reads rows of one prefix.
 #[derive(Clone)]
-pub(crate) struct Reader {
+pub(crate) struct KeyReader {
     pub(crate) cluster: Cluster,
     pub(crate) keys: Arc<Keys>,
     pub(crate) leases: Leases,
@@ -58,11 +58,11 @@ impl Cluster {
     /// Asks the cluster for its id. The id may have changed since driftless connected, because another cluster may have
     /// taken over the address.
     pub async fn current_id(&self) -> Result<u64> {
-        Reader::new(self).newest().await.map(|(cluster, _)| cluster)
+        KeyReader::new(self).newest().await.map(|(cluster, _)| cluster)
     }
 }
 
-impl Reader {
+impl KeyReader {
     pub(crate) fn new(cluster: &Cluster) -> Self {
         let options = cluster.options();
         Self {
@@ -210,11 +210,11 @@ impl Reader {
     pub(crate) fn report_unreadable(&self, unreadable: u64) {
         if unreadable > 0 {
             let first = self.guess(|guess| !std::mem::replace(&mut guess.reported, true));
-            let stream = &self.cluster.options().stream;
-            telemetry::left_out(stream, "unreadable", unreadable);
+            let pipeline = &self.cluster.options().pipeline;
+            telemetry::left_out(pipeline, "unreadable", unreadable);
             if first {
                 tracing::warn!(
-                    pipeline = stream,
+                    pipeline,
                     "values that are empty or not base64 are left out: Teleport could not read them either"
                 );
             }

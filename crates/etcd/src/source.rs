@@ -8,21 +8,21 @@ use driftless_core::source::{Fut, Source, Tail};
 
 use crate::connect::Cluster;
 use crate::position;
-use crate::read::Reader;
+use crate::read::KeyReader;
 use crate::watch::{
-    Shared, {self},
+    WatchState, {self},
 };
 
 /// The control side of a source: one prefix of a cluster.
 pub struct EtcdSource {
-    reader: Reader,
-    shared: Arc<Shared>,
+    reader: KeyReader,
+    shared: Arc<WatchState>,
 }
 
 impl EtcdSource {
     /// Creates the source for the prefix of this cluster. Connects to nothing yet.
     pub fn new(cluster: &Cluster) -> Self {
-        Self { reader: Reader::new(cluster), shared: Arc::default() }
+        Self { reader: KeyReader::new(cluster), shared: Arc::default() }
     }
 }
 
@@ -40,7 +40,7 @@ impl Source for EtcdSource {
         })
     }
 
-    fn pin(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async {
             let (cluster, revision) = self.reader.newest().await?;
             Ok([(position::partition(cluster), position::position(revision))].into_iter().collect())

@@ -16,21 +16,21 @@ use driftless_core::store::{Range, Store, between, bounds};
 use crate::connect::Cluster;
 use crate::cut::cuts;
 use crate::options::Role;
-use crate::read::Reader;
+use crate::read::KeyReader;
 
 /// LIMIT: the most ranges of a scan, even if the caller asks for more.
 const MAX_RANGES: usize = 1024;
 
 /// Reads the rows under one prefix of a cluster.
 pub struct EtcdStore {
-    reader: Reader,
+    reader: KeyReader,
     table: Arc<Table>,
 }
 
 impl EtcdStore {
     /// Creates the store for the prefix of this cluster. Connects to nothing yet.
     pub fn new(cluster: &Cluster) -> Self {
-        Self { reader: Reader::new(cluster), table: Arc::default() }
+        Self { reader: KeyReader::new(cluster), table: Arc::default() }
     }
 
     async fn cut(&self, count: usize) -> Result<Vec<Range>> {
@@ -64,7 +64,7 @@ impl EtcdStore {
             let (rows, next_page) = self.reader.page(&next, &end, wanted).await?;
             self.reader.push(rows, &mut batch, table).await?;
             let Some(next_page) = next_page else {
-                batch.mark(Position::End);
+                batch.resume_at(Position::End);
                 return Ok(batch);
             };
             next = next_page;
@@ -73,7 +73,7 @@ impl EtcdStore {
                 && !batch.row(last).key.is_empty()
             {
                 let last = Position::at(batch.row(last).key);
-                batch.mark(last);
+                batch.resume_at(last);
                 return Ok(batch);
             }
         }
@@ -91,7 +91,7 @@ impl Store for EtcdStore {
             match self.reader.count(from, end).await? {
                 // Only a warning: another program owns these keys, and may write the first one later.
                 (0, _) if options.layout == Layout::Raw => {
-                    let (stream, prefix) = (&options.stream, &options.prefix);
+                    let (stream, prefix) = (&options.pipeline, &options.prefix);
                     tracing::warn!(
                         pipeline = %stream, ?prefix,
                         "there is no key under the prefix; check that `prefix` is right"

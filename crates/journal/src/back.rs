@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault, Result, is_full, is_shortage};
 
+use crate::durable_offset::{DurableOffset, DurableOffsetFile};
 use crate::files::{Disk, DiskFile};
 use crate::format::segment_name;
 use crate::front::Group;
-use crate::mark::{Mark, MarkFile};
 
 /// Why a write to the disk failed.
 enum WriteFailure {
@@ -51,7 +51,7 @@ pub(crate) struct Back {
     pub(crate) spare: Group,
     /// LIMIT: the size of the write buffer, in bytes. After a write, the group keeps at most twice this much memory.
     keep: usize,
-    mark: MarkFile,
+    durable_offset: DurableOffsetFile,
     /// Set if a write has failed, so that this writer can write nothing more.
     pub(crate) dead: Option<Fault>,
 }
@@ -59,8 +59,8 @@ pub(crate) struct Back {
 impl Back {
     /// Creates the disk side of a writer. `keep` is the size of the write buffer in bytes.
     pub(crate) fn new(disk: Arc<dyn Disk>, keep: usize) -> Self {
-        let (spare, mark) = (Group::default(), MarkFile::default());
-        Self { disk, active: None, group: None, done: 0, begun: 0, spare, keep, mark, dead: None }
+        let (spare, durable_offset) = (Group::default(), DurableOffsetFile::default());
+        Self { disk, active: None, group: None, done: 0, begun: 0, spare, keep, durable_offset, dead: None }
     }
 
     /// Makes the current group durable. Returns the sequence of its last frame, or `None` if there is no group.
@@ -94,7 +94,8 @@ impl Back {
             });
         }
         let active = self.active.as_ref().expect("a segment must be open after a write");
-        self.mark.write(&*self.disk, Mark { sequence: group.last, segment: active.first, end: active.at });
+        self.durable_offset
+            .write(&*self.disk, DurableOffset { sequence: group.last, segment: active.first, end: active.at });
         (self.done, self.begun) = (0, 0);
         let last = group.last;
         group.bytes.clear();
@@ -104,9 +105,9 @@ impl Back {
         Ok(Some(last))
     }
 
-    /// Makes the mark file durable. This is the last step of a writer.
+    /// Makes the durable offset file durable. This is the last step of a writer.
     pub(crate) fn close(&mut self) {
-        self.mark.sync(&*self.disk);
+        self.durable_offset.sync(&*self.disk);
     }
 
     /// Writes the rest of the group, segment by segment.

@@ -61,7 +61,7 @@ pub(crate) struct RunHead<'a> {
     pub(crate) steps: u8,
     pub(crate) base: StoredPosition<'a>,
     pub(crate) tables: u32,
-    pub(crate) marks: u32,
+    pub(crate) points: u32,
     pub(crate) rows: u32,
 }
 
@@ -73,9 +73,9 @@ pub(crate) struct Definition<'a> {
     pub(crate) shape: &'a [u8],
 }
 
-/// A mark of a batch: a position from which the source can resume, and the number of changes before it.
+/// A resume point of a batch: a position from which the source can resume, and the number of changes before it.
 #[derive(Encode, BorrowDecode)]
-pub(crate) struct StoredMark<'a> {
+pub(crate) struct StoredResumePoint<'a> {
     pub(crate) changes: u32,
     pub(crate) upto: StoredPosition<'a>,
 }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use driftless_core::error::Fault;
 use proptest::prelude::*;
 
+use crate::durable_offset::{DurableOffset, DurableOffsetFile};
 use crate::faulty::Faulty;
 use crate::format::segment_name;
-use crate::mark::{Mark, MarkFile};
 use crate::segment::segments;
 use crate::tests::*;
 use crate::*;
@@ -43,7 +43,7 @@ fn cut_without_the_mark_leaves_a_prefix_and_is_reported() {
         let mut most = 0;
         for length in 0..=whole.len() {
             faulty.put(&name, whole[..length].to_vec());
-            mark::Mark::remove(&faulty).unwrap();
+            durable_offset::DurableOffset::remove(&faulty).unwrap();
             let (read, end) = all(&faulty);
             assert_eq!(read, wrote[..read.len()], "cut at {length}");
             let torn = match end.unwrap() {
@@ -104,7 +104,7 @@ fn each_flipped_bit_is_detected() {
 fn later_frame_reveals_a_flipped_bit_without_the_mark() {
     let faulty = Faulty::default();
     let wrote = simple(&faulty, 6, options(1 << 20, None));
-    mark::Mark::remove(&faulty).unwrap();
+    durable_offset::DurableOffset::remove(&faulty).unwrap();
     let name = segment_name(1);
     let whole = faulty.bytes(&name);
     let frames: Vec<usize> = (0..whole.len()).filter(|at| whole[*at..].starts_with(b"dlf1")).collect();
@@ -216,8 +216,8 @@ fn missing_or_shortened_middle_segment_is_detected() {
 fn verify_reads_past_an_old_mark() {
     let faulty = Faulty::default();
     simple(&faulty, 6, options(1 << 20, None));
-    let end = Mark::read(&faulty).unwrap();
-    MarkFile::default().write(&faulty, Mark { sequence: 2, ..end });
+    let end = DurableOffset::read(&faulty).unwrap();
+    DurableOffsetFile::default().write(&faulty, DurableOffset { sequence: 2, ..end });
     let (handle, name) = (disk(&faulty), segment_name(1));
     assert_eq!(verify(&faulty, 2).frames, 2);
     let all = verify_beside(&handle, &keys(None)).unwrap();
@@ -440,7 +440,7 @@ proptest! {
         let at = writer.reached().get(&partition()).clone();
         let mut batch = driftless_core::model::Batch::unpooled();
         batch.begin(&partition(), at, driftless_core::model::Steps::Ordinal);
-        batch.mark(place(9999));
+        batch.resume_at(place(9999));
         writer.append(&batch, 0).unwrap();
         writer.commit().unwrap();
         prop_assert_eq!(all(&faulty).0.len(), again.len() + 1);

@@ -24,7 +24,7 @@ impl Content {
 }
 
 #[derive(Default)]
-struct State {
+struct DiskState {
     names: BTreeMap<String, usize>,
     durable_names: BTreeMap<String, usize>,
     files: Vec<Content>,
@@ -47,7 +47,7 @@ struct State {
     log: Vec<String>,
 }
 
-impl State {
+impl DiskState {
     /// Removes the name of a file, and frees the file's space.
     fn drop_name(&mut self, name: &str) -> Option<usize> {
         let file = self.names.remove(name)?;
@@ -57,7 +57,7 @@ impl State {
 }
 
 #[derive(Clone, Default)]
-pub(crate) struct Faulty(Arc<(Mutex<State>, Condvar)>);
+pub(crate) struct Faulty(Arc<(Mutex<DiskState>, Condvar)>);
 
 struct Open {
     disk: Faulty,
@@ -66,7 +66,7 @@ struct Open {
 }
 
 impl Faulty {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, DiskState> {
         self.0.0.lock().expect("no thread may panic under this lock")
     }
 

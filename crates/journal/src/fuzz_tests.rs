@@ -39,8 +39,8 @@ fn lines(out: &mut Vec<String>, given: &Fetched, batch: &Batch) {
         Fetched::End | Fetched::Torn(_) => {}
         Fetched::Run | Fetched::Page(_) => {
             for index in 0..=batch.len() {
-                for mark in batch.marks().iter().filter(|mark| mark.changes == index) {
-                    out.push(format!("{given:?} {} mark {}", batch.partition, mark.upto));
+                for point in batch.resume_points().iter().filter(|point| point.changes == index) {
+                    out.push(format!("{given:?} {} mark {}", batch.partition, point.upto));
                 }
                 if index < batch.len() {
                     out.push(format!("{given:?} {} {} {:?}", batch.partition, batch.position(index), batch.row(index)));
@@ -89,12 +89,12 @@ fn batch(dice: &mut Dice, number: usize, at: Position) -> Batch {
         );
         if dice.roll(3) == 0 {
             boundary += 1 + dice.roll(3);
-            batch.mark(Position::at(format!("{boundary:06}")));
+            batch.resume_at(Position::at(format!("{boundary:06}")));
         }
     }
     if dice.roll(3) == 0 {
         boundary += 1;
-        batch.mark(Position::at(format!("{boundary:06}")));
+        batch.resume_at(Position::at(format!("{boundary:06}")));
     }
     batch
 }
@@ -288,9 +288,9 @@ fn damage_mark(disk: &Faulty, older: &Faulty, dice: &mut Dice) -> String {
         0 => disk.remove("mark").unwrap(),
         1 if has(older) => disk.put("mark", older.bytes("mark")),
         _ => {
-            let mut mark = disk.bytes("mark");
-            mark[dice.roll(36)] ^= 1 << dice.roll(8);
-            disk.put("mark", mark);
+            let mut point = disk.bytes("mark");
+            point[dice.roll(36)] ^= 1 << dice.roll(8);
+            disk.put("mark", point);
         }
     }
     "mark".into()
@@ -335,7 +335,7 @@ fn reopen(history: &History, disk: &Faulty, starts: &BTreeMap<u64, usize>, dice:
     let (writer, found) = Writer::open(Arc::clone(&handle), cut).unwrap();
     let mut more = Batch::unpooled();
     more.begin(&PartitionId::new("p77"), Position::Start, Steps::Ordinal);
-    more.mark(Position::at("1"));
+    more.resume_at(Position::at("1"));
     writer.append(&more, 0).unwrap();
     writer.commit().unwrap();
     let mut added = Vec::new();

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, Micros, commit_time};
+use driftless_core::model::{Batch, commit_time};
 use jiff::Timestamp;
 
 use crate::crypt::Keys;

@@ -26,6 +26,7 @@ mod crypt;
 mod cursors;
 #[cfg(test)]
 mod damage_tests;
+mod durable_offset;
 #[cfg(test)]
 mod faulty;
 mod files;
@@ -39,7 +40,6 @@ mod golden_tests;
 mod inspect;
 #[cfg(test)]
 mod keep_tests;
-mod mark;
 mod options;
 pub mod past;
 mod pieces;

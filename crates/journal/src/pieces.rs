@@ -10,17 +10,17 @@ use std::ops::Range;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Position, Steps};
 
-/// A part of a batch: the indexes of its changes and of its marks, and the position before them.
+/// A part of a batch: the indexes of its changes and of its resume points, and the position before them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Piece {
     pub(crate) rows: Range<usize>,
-    pub(crate) marks: Range<usize>,
+    pub(crate) points: Range<usize>,
     pub(crate) base: Position,
 }
 
 impl Piece {
     pub(crate) fn whole(batch: &Batch) -> Self {
-        Self { rows: 0..batch.len(), marks: 0..batch.marks().len(), base: batch.base().clone() }
+        Self { rows: 0..batch.len(), points: 0..batch.resume_points().len(), base: batch.base().clone() }
     }
 
     /// Returns the part of `batch` after the position `reached`, or `None` if the batch holds nothing after it.
@@ -35,12 +35,12 @@ impl Piece {
                 batch.partition
             )));
         }
-        let marks = batch.marks();
-        let passed = marks.partition_point(|mark| mark.upto <= *reached);
-        let last = passed.checked_sub(1).map(|index| &marks[index]);
-        let (boundary, begin) = last.map_or((base, 0), |mark| (&mark.upto, mark.changes));
+        let points = batch.resume_points();
+        let passed = points.partition_point(|point| point.upto <= *reached);
+        let last = passed.checked_sub(1).map(|index| &points[index]);
+        let (boundary, begin) = last.map_or((base, 0), |point| (&point.upto, point.changes));
         // The end of the first source transaction of which the journal may lack changes.
-        let end = marks.get(passed).map_or(batch.len(), |mark| mark.changes);
+        let end = points.get(passed).map_or(batch.len(), |point| point.changes);
         let from = if boundary == reached {
             begin
         } else if *reached == Position::End {
@@ -61,7 +61,7 @@ impl Piece {
                 batch.partition
             )));
         };
-        let piece = Self { rows: from..batch.len(), marks: passed..marks.len(), base: reached.clone() };
+        let piece = Self { rows: from..batch.len(), points: passed..points.len(), base: reached.clone() };
         Ok((!piece.is_empty()).then_some(piece))
     }
 
@@ -74,23 +74,24 @@ impl Piece {
             sum += row.key.len() + row.body.len() + row.from.map_or(0, <[u8]>::len) + 40;
             end += 1;
         }
-        let marks = &batch.marks()[self.marks.clone()];
-        let middle = self.marks.start + marks.partition_point(|mark| mark.changes <= end);
-        let front = Self { rows: self.rows.start..end, marks: self.marks.start..middle, base: self.base.clone() };
+        let points = &batch.resume_points()[self.points.clone()];
+        let middle = self.points.start + points.partition_point(|point| point.changes <= end);
+        let front = Self { rows: self.rows.start..end, points: self.points.start..middle, base: self.base.clone() };
         self.base = front.end(batch);
         self.rows.start = end;
-        self.marks.start = middle;
+        self.points.start = middle;
         front
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.rows.is_empty() && self.marks.is_empty()
+        self.rows.is_empty() && self.points.is_empty()
     }
 
-    /// Returns the position after this piece: the position of its last mark, advanced by the changes after that mark.
+    /// Returns the position after this piece: the position of its last resume point, advanced by the changes after that
+    /// resume point.
     pub(crate) fn end(&self, batch: &Batch) -> Position {
-        let mark = batch.marks()[self.marks.clone()].last();
-        let (at, changes) = mark.map_or((&self.base, self.rows.start), |mark| (&mark.upto, mark.changes));
+        let point = batch.resume_points()[self.points.clone()].last();
+        let (at, changes) = point.map_or((&self.base, self.rows.start), |point| (&point.upto, point.changes));
         let more = self.rows.end.saturating_sub(changes);
         match batch.steps {
             _ if more == 0 => at.clone(),
@@ -119,15 +120,15 @@ mod tests {
 
     use super::*;
 
-    /// A batch that starts at `base`. In `plan`, a letter is a change of that key, and a number is a mark.
+    /// A batch that starts at `base`. In `plan`, a letter is a change of that key, and a number is a resume point.
     fn batch(base: Position, steps: Steps, plan: &str) -> Batch {
         let mut batch = Batch::unpooled();
         batch.begin(&PartitionId::new("p"), base, steps);
         let table = batch.table(&Arc::default());
         for word in plan.split_whitespace() {
             match word {
-                "end" => batch.mark(Position::End),
-                _ if word.starts_with(|c: char| c.is_ascii_digit()) => batch.mark(Position::at(word)),
+                "end" => batch.resume_at(Position::End),
+                _ if word.starts_with(|c: char| c.is_ascii_digit()) => batch.resume_at(Position::at(word)),
                 _ => batch.push(Op::Put, false, table, word.as_bytes(), b"", 0),
             }
         }
@@ -143,8 +144,9 @@ mod tests {
             Ok(Some(piece)) => {
                 let mut out = vec![piece.base.to_string()];
                 for index in piece.rows.start..=piece.rows.end {
-                    let marks = batch.marks()[piece.marks.clone()].iter().filter(|mark| mark.changes == index);
-                    out.extend(marks.map(|mark| mark.upto.to_string()));
+                    let points =
+                        batch.resume_points()[piece.points.clone()].iter().filter(|point| point.changes == index);
+                    out.extend(points.map(|point| point.upto.to_string()));
                     if index < piece.rows.end {
                         out.push(String::from_utf8_lossy(batch.row(index).key).into_owned());
                     }
@@ -169,8 +171,8 @@ mod tests {
             (at("30").plus(7), "nothing"),
             (Position::End, "nothing"),
             (at("05"), "PositionLost"),
-            // The batch has no mark at 15, because a later mark replaces one that no change follows. So `a` and `b` may
-            // lie before or after 15.
+            // The batch has no resume point at 15, because a later mark replaces one that no change follows. So `a` and
+            // `b` may lie before or after 15.
             (at("15"), "Bug"),
             (at("25"), "Bug"),
             (at("35"), "Bug"),
@@ -200,15 +202,15 @@ mod tests {
             for bytes in [0, 41, 82, 1000] {
                 let mut rest = whole.clone();
                 let mut at = reached.clone();
-                let (mut rows, mut marks) = (Vec::new(), Vec::new());
+                let (mut rows, mut points) = (Vec::new(), Vec::new());
                 while !rest.is_empty() {
                     let front = rest.split_off(&read, bytes);
                     assert_eq!(front.base, at);
                     at = front.end(&read);
                     rows.extend(front.rows);
-                    marks.extend(front.marks);
+                    points.extend(front.points);
                 }
-                assert_eq!((rows, marks), (whole.rows.clone().collect(), whole.marks.clone().collect()));
+                assert_eq!((rows, points), (whole.rows.clone().collect(), whole.points.clone().collect()));
                 assert_eq!(at, Position::at("30").plus(2));
             }
         }

@@ -14,9 +14,9 @@ use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Batch, Checkpoint, PartitionId, Position, Table};
 
 use crate::crypt::Keys;
+use crate::durable_offset::DurableOffset;
 use crate::files::Disk;
 use crate::format::{Salt, segment_name};
-use crate::mark::Mark;
 use crate::records::{
     JournalState, Note, Record, Run, Tables, {self},
 };
@@ -190,7 +190,9 @@ impl Reader {
     /// the last write may be incomplete.
     pub fn settled(disk: &dyn Disk) -> u64 {
         // Read the file twice if necessary: the writer may be overwriting it.
-        Mark::read(disk).or_else(|| Mark::read(disk)).map_or(u64::MAX, |mark| mark.sequence)
+        DurableOffset::read(disk)
+            .or_else(|| DurableOffset::read(disk))
+            .map_or(u64::MAX, |durable_offset| durable_offset.sequence)
     }
 
     /// Reads the next run or page into the empty `batch`, or returns a note or the end. If a run or page is larger than
@@ -403,7 +405,7 @@ impl Reader {
     fn enter(&mut self) -> Result<Option<Fetched>> {
         // Read the mark file before listing the segments. Then the list certainly has the segment that the mark file
         // names.
-        let settled = Mark::read(&*self.disk).map_or(0, |mark| mark.sequence);
+        let settled = DurableOffset::read(&*self.disk).map_or(0, |durable_offset| durable_offset.sequence);
         let (next, all) = (self.next, segments(&*self.disk)?);
         if !all.contains(&next) {
             return match all.iter().find(|first| **first > next) {
@@ -417,7 +419,7 @@ impl Reader {
         self.begins = true;
         let name = segment_name(next);
         let Some(segment) = Segment::open(&*self.disk, next, Some(&self.keys))? else {
-            let settled = Mark::read(&*self.disk).map_or(0, |mark| mark.sequence);
+            let settled = DurableOffset::read(&*self.disk).map_or(0, |durable_offset| durable_offset.sequence);
             if settled >= next || segments(&*self.disk)?.last() != Some(&next) {
                 return Err(damaged(&name, 0, "its header is incomplete"));
             }

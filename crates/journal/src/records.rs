@@ -9,7 +9,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Checkpoint, Micros, Op, PartitionId, Position, Steps, Table};
 
 use crate::codec::{
-    Definition, RunHead, Snapshot, StoredMark, StoredPosition, StoredRow, kind, put, put_checkpoint, take,
+    Definition, RunHead, Snapshot, StoredPosition, StoredResumePoint, StoredRow, kind, put, put_checkpoint, take,
     take_checkpoint,
 };
 use crate::pieces::Piece;
@@ -194,7 +194,7 @@ pub(crate) fn encode_run(
         }
         numbers.push((table, number));
     }
-    let marks = &batch.marks()[piece.marks.clone()];
+    let points = &batch.resume_points()[piece.points.clone()];
     put(
         out,
         RunHead {
@@ -202,16 +202,16 @@ pub(crate) fn encode_run(
             steps: steps_number(batch.steps),
             base: StoredPosition::of(&piece.base),
             tables: fresh.len() as u32,
-            marks: marks.len() as u32,
+            points: points.len() as u32,
             rows: piece.rows.len() as u32,
         },
     );
     for (number, table) in fresh {
         put(out, Definition { number, name: &table.name, shape: &table.shape });
     }
-    for mark in marks {
-        let changes = (mark.changes - piece.rows.start) as u32;
-        put(out, StoredMark { changes, upto: StoredPosition::of(&mark.upto) });
+    for point in points {
+        let changes = (point.changes - piece.rows.start) as u32;
+        put(out, StoredResumePoint { changes, upto: StoredPosition::of(&point.upto) });
     }
     let mut last = 0;
     for index in piece.rows.clone() {
@@ -307,7 +307,7 @@ pub(crate) enum Record {
 }
 
 /// Decodes the record at the offset `used` of `records`, and moves `used` past the record. For a run, moves `used` only
-/// past the marks, to the first change.
+/// past the resume points, to the first change.
 ///
 /// # Errors
 /// Corrupt, when there is no valid record at that offset, or tables are defined in the wrong order.
@@ -359,9 +359,9 @@ pub(crate) struct Run {
     /// The position before the first unread change.
     pub(crate) base: Position,
     /// The offset of the first unread mark in the records.
-    marks: usize,
+    points: usize,
     /// How many marks are unread.
-    marks_left: u32,
+    points_left: u32,
     /// How many rows were read.
     row: u32,
     /// How many rows the run or page holds.
@@ -384,14 +384,14 @@ impl Run {
         for _ in 0..head.tables {
             tables.define(&take(rest)?)?;
         }
-        let marks = records.len() - rest.len();
-        // Marks come before the rows, but a batch needs them between the rows. So [`Run::fill`] reads the marks again
-        // as it reads the rows.
-        for _ in 0..head.marks {
-            take::<StoredMark<'_>>(rest)?;
+        let points = records.len() - rest.len();
+        // Marks come before the rows, but a batch needs them between the rows. So [`Run::fill`] reads the resume points
+        // again as it reads the rows.
+        for _ in 0..head.points {
+            take::<StoredResumePoint<'_>>(rest)?;
         }
         let partition = PartitionId::new(head.partition);
-        Ok(Self { partition, snapshot, steps, base, marks, marks_left: head.marks, row: 0, rows: head.rows })
+        Ok(Self { partition, snapshot, steps, base, points, points_left: head.points, row: 0, rows: head.rows })
     }
 
     /// Fills the empty `batch` with about `fill` bytes of unread changes, but with at least one change if any is left.
@@ -409,15 +409,15 @@ impl Run {
     ) -> Result<bool> {
         batch.begin(&self.partition, self.base.clone(), self.steps);
         let mut bytes = &records[*used..];
-        let mut mark = self.mark(records)?;
+        let mut point = self.resume_point(records)?;
         loop {
-            while let Some((_, upto, next)) = mark.take_if(|(changes, ..)| *changes == self.row) {
+            while let Some((_, upto, next)) = point.take_if(|(changes, ..)| *changes == self.row) {
                 if upto < *batch.upto() {
-                    return Err(Error::corrupt("the marks of a run are not in order"));
+                    return Err(Error::corrupt("the resume points of a run are not in order"));
                 }
-                batch.mark(upto);
-                (self.marks, self.marks_left) = (next, self.marks_left - 1);
-                mark = self.mark(records)?;
+                batch.resume_at(upto);
+                (self.points, self.points_left) = (next, self.points_left - 1);
+                point = self.resume_point(records)?;
             }
             if self.row == self.rows || (batch.bytes() >= fill && !batch.is_empty()) {
                 break;
@@ -430,19 +430,20 @@ impl Run {
         }
         *used = records.len() - bytes.len();
         self.base = reached(batch);
-        match (self.row == self.rows, mark) {
-            (true, Some(_)) => Err(Error::corrupt("a mark is outside its run")),
+        match (self.row == self.rows, point) {
+            (true, Some(_)) => Err(Error::corrupt("a resume point is outside its run")),
             (done, _) => Ok(done),
         }
     }
 
-    /// Returns the next unread mark and the offset of the mark after it. A mark has a number of changes and a position.
-    fn mark(&self, records: &[u8]) -> Result<Option<(u32, Position, usize)>> {
-        if self.marks_left == 0 {
+    /// Returns the next unread mark and the offset of the resume point after it. A resume point has a number of changes
+    /// and a position.
+    fn resume_point(&self, records: &[u8]) -> Result<Option<(u32, Position, usize)>> {
+        if self.points_left == 0 {
             return Ok(None);
         }
-        let mut bytes = &records[self.marks..];
-        let stop: StoredMark<'_> = take(&mut bytes)?;
+        let mut bytes = &records[self.points..];
+        let stop: StoredResumePoint<'_> = take(&mut bytes)?;
         Ok(Some((stop.changes, stop.upto.position()?, records.len() - bytes.len())))
     }
 }
@@ -468,7 +469,7 @@ fn fill_row(stored: &StoredRow<'_>, tables: &Tables, batch: &mut Batch) -> Resul
 }
 
 /// Returns the position at the end of `batch`. If the batch ends within a source transaction, that is the position of
-/// the last change. Otherwise it is the position of the last mark.
+/// the last change. Otherwise it is the position of the last resume point.
 pub(crate) fn reached(batch: &Batch) -> Position {
     if batch.is_open() { batch.position(batch.len() - 1) } else { batch.upto().clone() }
 }

@@ -11,9 +11,9 @@ use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::Checkpoint;
 
 use crate::codec::Snapshot;
+use crate::durable_offset::DurableOffset;
 use crate::files::{Disk, failed};
 use crate::format::{Salt, segment_name};
-use crate::mark::Mark;
 use crate::options::{OnDamage, Options};
 use crate::reader::{Fetched, Reader, TornTail};
 use crate::records::JournalState;
@@ -27,7 +27,8 @@ pub struct Recovered {
     /// The sequence of the last frame; 0 if there is none.
     pub last: u64,
     /// The position that each partition has reached. If the source has released a later position, the journal has lost
-    /// its newest frames. Normally the mark file reveals such a loss too, but a power loss can destroy that file.
+    /// its newest frames. Normally the durable offset file reveals such a loss too, but a power loss can destroy that
+    /// file.
     pub reached: Checkpoint,
     /// The interrupted write that recovery has removed from the end. That data was never durable.
     pub cut: Option<TornTail>,
@@ -129,7 +130,9 @@ fn refuse_other_lineage(disk: &dyn Disk, lineage: &str) -> Result<()> {
 fn sync_end(disk: &dyn Disk) -> Result<()> {
     let Some(newest) = segments(disk)?.pop() else { return Ok(()) };
     let name = segment_name(newest);
-    let known = Mark::read(disk).filter(|mark| mark.segment == newest).map_or(0, |mark| mark.end);
+    let known = DurableOffset::read(disk)
+        .filter(|durable_offset| durable_offset.segment == newest)
+        .map_or(0, |durable_offset| durable_offset.end);
     let attempt = format!("rewrite the end of journal segment {name}, which may not have reached the disk");
     rewrite_from(disk, &name, known).map_err(|error| failed(attempt, error))
 }
@@ -183,10 +186,10 @@ fn cut_damage(disk: &dyn Disk, (segment, at, last): SoundEnd) -> Result<()> {
     } else if segments(disk)?.contains(&segment) {
         remove_segment(disk, segment)?;
     }
-    // The mark file names frames that are gone now. Remove it last: if a crash interrupts the cut, the mark still shows
-    // that frames are missing.
-    if Mark::read(disk).is_some() {
-        Mark::remove(disk).map_err(|error| unreadable("mark", error))?;
+    // The durable offset file names frames that are gone now. Remove it last: if a crash interrupts the cut, the
+    // durable offset still shows that frames are missing.
+    if DurableOffset::read(disk).is_some() {
+        DurableOffset::remove(disk).map_err(|error| unreadable("mark", error))?;
     }
     Ok(())
 }

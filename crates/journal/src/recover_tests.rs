@@ -4,9 +4,9 @@
 use driftless_core::error::Fault;
 use driftless_core::model::{Batch, Checkpoint};
 
+use crate::durable_offset::DurableOffset;
 use crate::faulty::Faulty;
 use crate::format::{SegmentHead, segment_name};
-use crate::mark::Mark;
 use crate::tests::*;
 use crate::*;
 
@@ -22,7 +22,7 @@ fn writing_continues_after_an_empty_segment() {
     for length in head..whole.len() {
         let killed = faulty.copy();
         killed.put(&name, whole[..length].to_vec());
-        Mark::remove(&killed).unwrap();
+        DurableOffset::remove(&killed).unwrap();
         assert_eq!(simple(&killed, 1, options()), written, "cut to {length} bytes");
         let (read, end) = all(&killed);
         assert_eq!((read, end.unwrap()), ([&before[..], &written].concat(), Fetched::End), "cut to {length} bytes");
@@ -49,7 +49,7 @@ fn unsynced_data_is_synced_before_it_counts_as_durable() {
         assert_eq!(writer.commit().unwrap_err().fault(), Fault::Config);
         drop(writer);
         if !marked {
-            Mark::remove(&faulty).unwrap();
+            DurableOffset::remove(&faulty).unwrap();
         }
         faulty.fail(true);
         let refused = Writer::open(disk(&faulty), options(1 << 20, None)).err().unwrap();

@@ -35,19 +35,19 @@ pub(crate) fn tail() -> Vec<Batch> {
     batch.push(Op::Patch, false, accounts, b"b", b"\0u\xff", i64::MAX);
     batch.push_moved(Op::Patch, true, accounts, b"c", b"u", Some(b"b"), i64::MIN);
     batch.push_moved(Op::Patch, false, accounts, b"d", b"u", Some(b""), -1);
-    batch.mark(place(2));
+    batch.resume_at(place(2));
     batch.push(Op::Delete, false, accounts, b"a", b"", 6);
     // The same table now has another shape, and a new table appears.
     let newer = batch.table(&table("public.accounts", b"{\"version\":1,\"more\":true}"));
     batch.push(Op::Put, false, newer, b"a", b"wider", 7);
     let newcomer = batch.table(&table("public.newcomer", b""));
     batch.push(Op::Clear, false, newcomer, b"", b"", 7);
-    batch.mark(place(3));
-    batch.mark(place(4));
+    batch.resume_at(place(3));
+    batch.resume_at(place(4));
     all.push(batch);
     // Nothing happened up to this position.
     let mut batch = begin("pg/7/1/s", place(4), Steps::Ordinal);
-    batch.mark(place(5));
+    batch.resume_at(place(5));
     all.push(batch);
     // These three batches are one source transaction. The last batch holds only its end.
     let mut batch = begin("pg/7/1/s", place(5), Steps::Ordinal);
@@ -60,19 +60,19 @@ pub(crate) fn tail() -> Vec<Batch> {
     batch.push(Op::Put, false, accounts, b"z", b"3", 8);
     all.push(batch);
     let mut batch = begin("pg/7/1/s", place(5).plus(3), Steps::Ordinal);
-    batch.mark(place(6));
+    batch.resume_at(place(6));
     all.push(batch);
     // A partition splits: it ends, and its children begin at their start. One child has no changes yet. The table has
     // no name, and the positions are not text.
     let mut batch = begin("arn:x/shard-1", Position::Start, Steps::Ordinal);
     let kv = batch.table(&Arc::default());
     batch.push(Op::Put, false, kv, b"/nodes/default/x", &[0, 1, 2], 9);
-    batch.mark(Position::End);
+    batch.resume_at(Position::End);
     all.push(batch);
     let mut batch = begin("arn:x/shard-2", Position::Start, Steps::Ordinal);
     let kv = batch.table(&Arc::default());
     batch.push(Op::Delete, false, kv, b"/nodes/default/x", b"", 9);
-    batch.mark(Position::at([0, 255, b'#', b'%']));
+    batch.resume_at(Position::at([0, 255, b'#', b'%']));
     all.push(batch);
     all.push(begin("arn:x/shard-3", Position::Start, Steps::Ordinal));
     all
@@ -84,14 +84,14 @@ pub(crate) fn pages() -> Vec<Batch> {
     let kv = by_key.table(&Arc::default());
     by_key.push(Op::Put, false, kv, b"/a", b"1", 0);
     by_key.push(Op::Put, false, kv, b"/b", b"2", 0);
-    by_key.mark(Position::at(b"/b"));
+    by_key.resume_at(Position::at(b"/b"));
     let mut last = begin("!snapshot/1//..", Position::at(b"/b"), Steps::Key);
-    last.mark(Position::End);
+    last.resume_at(Position::End);
     let mut by_cursor = begin("!snapshot/1/public.t/..", Position::Start, Steps::Cursor);
     let t = by_cursor.table(&table("public.t", b"shape"));
     by_cursor.push_scanned(t, b"-1", b"body", b"7f");
     by_cursor.push_scanned(t, b"1", b"", b"81");
-    by_cursor.mark(Position::End);
+    by_cursor.resume_at(Position::End);
     vec![by_key, last, by_cursor]
 }
 
@@ -127,14 +127,18 @@ fn tail_and_scan_batches_survive_a_round_trip() {
         }
         let rows = |all: &[Batch]| all.iter().flat_map(|batch| seen(batch).split_off(1)).collect::<Vec<_>>();
         assert_eq!(rows(&got), rows(&wrote));
-        let marks = |all: &[Batch]| {
-            let mark = |batch: &Batch| {
+        let points = |all: &[Batch]| {
+            let point = |batch: &Batch| {
                 let partition = batch.partition.clone();
-                batch.marks().iter().map(move |mark| (partition.clone(), mark.upto.clone())).collect::<Vec<_>>()
+                batch
+                    .resume_points()
+                    .iter()
+                    .map(move |point| (partition.clone(), point.upto.clone()))
+                    .collect::<Vec<_>>()
             };
-            all.iter().flat_map(mark).collect::<Vec<_>>()
+            all.iter().flat_map(point).collect::<Vec<_>>()
         };
-        assert_eq!(marks(&got), marks(&wrote));
+        assert_eq!(points(&got), points(&wrote));
         if frame_bytes > 1 {
             assert!(got.iter().map(seen).eq(wrote.iter().map(seen)), "the reader returns the same batches");
         }
@@ -301,8 +305,8 @@ proptest! {
         let rows: Vec<_> = back.iter().flat_map(|b| seen(b).split_off(1)).collect();
         prop_assert_eq!(rows, seen(&batch).split_off(1));
         prop_assert_eq!(reached(back.last().unwrap()), reached(&batch));
-        let marks: Vec<_> = back.iter().flat_map(|b| b.marks().iter().map(|m| m.upto.clone())).collect();
-        prop_assert_eq!(marks, batch.marks().iter().map(|m| m.upto.clone()).collect::<Vec<_>>());
+        let points: Vec<_> = back.iter().flat_map(|b| b.resume_points().iter().map(|m| m.upto.clone())).collect();
+        prop_assert_eq!(points, batch.resume_points().iter().map(|m| m.upto.clone()).collect::<Vec<_>>());
         prop_assert!(back.windows(2).all(|pair| reached(&pair[0]) == *pair[1].base()));
     }
 

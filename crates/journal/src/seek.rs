@@ -92,11 +92,11 @@ impl Reader {
         Err(lost())
     }
 
-    /// Creates a reader that resumes after a consumer's checkpoint `from`, like [`driftless_core::source::Source::tail`]. The
-    /// reader starts at the first run (consecutive changes) with a change that the consumer may lack. So it may return
-    /// duplicates, which the consumer must drop, as a lane does. If `from` does not name a partition, the journal must
-    /// hold that partition from its start. The reader ignores the engine's own partitions in `from`, whose names begin
-    /// with `!`.
+    /// Creates a reader that resumes after a consumer's checkpoint `from`, like
+    /// [`driftless_core::source::Source::tail`]. The reader starts at the first run (consecutive changes) with a change
+    /// that the consumer may lack. So it may return duplicates, which the consumer must drop, as a lane does. If `from`
+    /// does not name a partition, the journal must hold that partition from its start. The reader ignores the engine's
+    /// own partitions in `from`, whose names begin with `!`.
     ///
     /// # Errors
     /// PositionLost, when the journal does not reach back to `from`, or ends before it; Corrupt, when anything on the
@@ -265,7 +265,7 @@ pub type Alias = (PartitionId, Position, Position);
 
 /// Returns an [`Alias`] for each position in `from` that the journal lacks. This happens if the consumer once read the
 /// source directly: between transactions, a source may report different positions to each reader. The search stops at
-/// the first mark after each position, or at the latest after the frame `through`.
+/// the first resume point after each position, or at the latest after the frame `through`.
 ///
 /// # Errors
 /// As [`Reader::at_checkpoint`].
@@ -290,11 +290,11 @@ pub fn aliases(disk: &Arc<dyn Disk>, keys: &Keys, from: &Checkpoint, through: u6
         let Some(index) = open.iter().position(|(partition, ..)| *partition == batch.partition) else { continue };
         let (_, at, before) = &mut open[index];
         before.get_or_insert(boundary(batch.base()).unwrap_or(Position::Start));
-        let passed = batch.marks().partition_point(|mark| mark.upto <= *at);
-        if let Some(mark) = passed.checked_sub(1).map(|last| &batch.marks()[last]) {
-            *before = Some(mark.upto.clone());
+        let passed = batch.resume_points().partition_point(|point| point.upto <= *at);
+        if let Some(point) = passed.checked_sub(1).map(|last| &batch.resume_points()[last]) {
+            *before = Some(point.upto.clone());
         }
-        if passed < batch.marks().len() {
+        if passed < batch.resume_points().len() {
             let (partition, at, before) = open.swap_remove(index);
             found.extend(before.filter(|before| *before < at).map(|before| (partition, before, at)));
         }

@@ -106,7 +106,7 @@ fn seek_by_checkpoint_starts_at_the_slowest_partition() {
         if number == 10 {
             let mut child = Batch::unpooled();
             child.begin(&PartitionId::new("c"), Position::Start, Steps::Ordinal);
-            child.mark(place(5));
+            child.resume_at(place(5));
             wrote.push(child);
         }
     }
@@ -154,7 +154,7 @@ fn seek_within_a_transaction_returns_the_rest_of_it() {
     for key in [b"a", b"b", b"c", b"d"] {
         batch.push(driftless_core::model::Op::Put, false, table, key, b"v", 0);
     }
-    batch.mark(place(2));
+    batch.resume_at(place(2));
     writer.append(&batch, 0).unwrap();
     writer.commit().unwrap();
     for passed in 0..4 {
@@ -223,7 +223,7 @@ fn gap_before_a_new_partition_is_reported() {
     writer.gap(&[PartitionId::new("a")], "why", 0).unwrap();
     let mut other = Batch::unpooled();
     other.begin(&PartitionId::new("z"), Position::Start, Steps::Ordinal);
-    other.mark(place(1));
+    other.resume_at(place(1));
     writer.append(&other, 0).unwrap();
     writer.commit().unwrap();
     for passed in 1..3 {
@@ -245,7 +245,7 @@ fn checkpoint_may_keep_or_lack_a_forgotten_partition() {
     let writer = open(&faulty, options(1 << 20, None));
     let mut parent = Batch::unpooled();
     parent.begin(&PartitionId::new("a"), Position::Start, Steps::Ordinal);
-    parent.mark(Position::End);
+    parent.resume_at(Position::End);
     writer.append(&parent, 0).unwrap();
     writer.append(&change("b", 0, 1), 0).unwrap();
     let a = PartitionId::new("a");
@@ -281,10 +281,10 @@ fn seek_resumes_without_reading_earlier_segments() {
         for left in (0..count).step_by(3) {
             let mut reader = Reader::at_sequence(disk(&faulty), keys(None), u64::from(left) + 1).unwrap();
             reader.next(&mut Batch::unpooled(), usize::MAX, u64::MAX).unwrap();
-            let mark = reader.resume_point().unwrap();
+            let point = reader.resume_point().unwrap();
             for skipped in 0..count {
                 let from = at("pg/7/1/s", place(skipped));
-                let near = Reader::at_checkpoint_near(disk(&faulty), keys(None), &from, Some(&mark)).unwrap();
+                let near = Reader::at_checkpoint_near(disk(&faulty), keys(None), &from, Some(&point)).unwrap();
                 let far = Reader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap();
                 assert_eq!(rest(near).0, rest(far).0, "left at {left}, back at {skipped}");
             }
@@ -296,14 +296,14 @@ fn seek_resumes_without_reading_earlier_segments() {
     while reader.sequence() < 75 {
         reader.next(&mut Batch::unpooled(), usize::MAX, u64::MAX).unwrap();
     }
-    let mark = reader.resume_point().unwrap();
+    let point = reader.resume_point().unwrap();
     let name = segment_name(*segments(&faulty).unwrap().last().unwrap());
     let mut bytes = faulty.bytes(&name);
     let early = bytes.len() / 4;
     bytes[early] ^= 1;
     faulty.put(&name, bytes);
     let from = at("pg/7/1/s", place(78));
-    let near = Reader::at_checkpoint_near(disk(&faulty), keys(None), &from, Some(&mark)).unwrap();
+    let near = Reader::at_checkpoint_near(disk(&faulty), keys(None), &from, Some(&point)).unwrap();
     assert_eq!(rest(near).0.len(), 2);
     assert_eq!(Reader::at_checkpoint(disk(&faulty), keys(None), &from).err().unwrap().fault(), Fault::Corrupt);
 }

@@ -9,10 +9,10 @@
 use driftless_core::error::{Error, Result};
 
 use crate::crypt::Keys;
+use crate::durable_offset::DurableOffset;
 use crate::files::{Disk, DiskFile};
 use crate::format::{BadHead, FIXED, FRAME, FrameHead, LINEAGE_MAX, SegmentHead, VERSION, segment_first, segment_name};
 use crate::frame::Opener;
-use crate::mark::Mark;
 
 /// LIMIT: how many bytes are read from the file at a time. Small frames share one read.
 const WINDOW: usize = 256 << 10;
@@ -113,9 +113,9 @@ impl Segment {
         if let Probe::Frame(head) = self.probe(out)? {
             return Ok(Found::Frame(head));
         }
-        // Keep this order: read the mark file, list the segments, then read the offset again. That finds every durable
-        // frame, either here or in a later segment.
-        let settled = Mark::read(disk).map_or(0, |mark| mark.sequence);
+        // Keep this order: read the durable offset file, list the segments, then read the offset again. That finds
+        // every durable frame, either here or in a later segment.
+        let settled = DurableOffset::read(disk).map_or(0, |durable_offset| durable_offset.sequence);
         let next_segment = segments(disk)?.into_iter().find(|first| *first > self.head().first);
         self.window.clear();
         self.length = 0;

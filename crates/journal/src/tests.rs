@@ -57,7 +57,7 @@ pub(crate) fn one(number: u32) -> Batch {
     let table = batch.table(&Arc::new(Table { name: "public.t0".into(), shape: vec![0; 3] }));
     let key = format!("key {number}");
     batch.push(Op::Put, false, table, key.as_bytes(), b"a planted-body", 1000 + i64::from(number));
-    batch.mark(place(number + 1));
+    batch.resume_at(place(number + 1));
     batch
 }
 
@@ -67,13 +67,13 @@ pub(crate) fn put(partition: &PartitionId, base: Position, upto: u32, key: &[u8]
     batch.begin(partition, base, Steps::Ordinal);
     let table = batch.table(&Arc::default());
     batch.push(Op::Put, false, table, key, body, at);
-    batch.mark(place(upto));
+    batch.resume_at(place(upto));
     batch
 }
 
 /// Returns everything that `batch` holds as text, to compare batches.
 pub(crate) fn seen(batch: &Batch) -> Vec<String> {
-    let mut out = vec![format!("{} {} {:?} {:?}", batch.partition, batch.base(), batch.steps, batch.marks())];
+    let mut out = vec![format!("{} {} {:?} {:?}", batch.partition, batch.base(), batch.steps, batch.resume_points())];
     for (index, row) in batch.rows().enumerate() {
         let position = batch.position(index);
         out.push(format!("{position} {row:?}"));
@@ -151,11 +151,11 @@ pub(crate) fn batch_of(plan: &Plan, number: &mut u32) -> Batch {
         batch.push_moved(op, *fresh, table, key, body, from.as_deref(), *at);
         if *marked {
             *number += 1;
-            batch.mark(place(*number));
+            batch.resume_at(place(*number));
         }
     }
     *number += 1;
-    batch.mark(place(*number));
+    batch.resume_at(place(*number));
     batch
 }
 
@@ -272,7 +272,7 @@ fn change_after_the_end_of_its_partition_is_refused() {
     let writer = open(&faulty, options(1 << 20, None));
     let mut batch = Batch::unpooled();
     batch.begin(&partition(), Position::Start, Steps::Ordinal);
-    batch.mark(Position::End);
+    batch.resume_at(Position::End);
     let table = batch.table(&Arc::default());
     batch.push(Op::Put, false, table, b"k", b"", 0);
     assert_eq!(writer.append(&batch, 0).unwrap_err().fault(), Fault::Bug);
@@ -357,27 +357,27 @@ fn large_batch_is_written_in_frames_and_read_in_pieces() {
     for number in 0..5000u32 {
         batch.push(Op::Put, true, table, &number.to_be_bytes(), &[b'x'; 1000], 5);
         if number % 7 == 6 && number < 4000 {
-            batch.mark(place(number));
+            batch.resume_at(place(number));
         }
     }
-    batch.mark(place(5000));
+    batch.resume_at(place(5000));
     writer.append(&batch, 0).unwrap();
     assert!(writer.commit().unwrap() >= 5_000_000 / (256 << 10));
     assert!(faulty.bytes(&segment_name(1)).len() < 500_000, "these bodies pack well");
     for fill in [0, 3000, 100_000, usize::MAX] {
         let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
-        let (mut rows, mut marks, mut base) = (Vec::new(), Vec::new(), Position::Start);
+        let (mut rows, mut points, mut base) = (Vec::new(), Vec::new(), Position::Start);
         let mut piece = Batch::unpooled();
         while reader.next(&mut piece, fill, u64::MAX).unwrap() == Fetched::Run {
             assert_eq!(*piece.base(), base, "each piece continues the previous one");
             assert!(piece.bytes() <= fill.saturating_add(1004));
             base = if piece.is_open() { piece.position(piece.len() - 1) } else { piece.upto().clone() };
             rows.extend(seen(&piece).split_off(1));
-            marks.extend(piece.marks().iter().map(|mark| mark.upto.clone()));
+            points.extend(piece.resume_points().iter().map(|point| point.upto.clone()));
             piece = Batch::unpooled();
         }
         assert!(rows == seen(&batch)[1..], "fill {fill}");
-        assert_eq!(marks, batch.marks().iter().map(|mark| mark.upto.clone()).collect::<Vec<_>>());
+        assert_eq!(points, batch.resume_points().iter().map(|point| point.upto.clone()).collect::<Vec<_>>());
     }
 }
 
@@ -392,7 +392,7 @@ fn frames_are_packed_only_if_that_delays_nothing() {
         for _ in 0..rows {
             batch.push(Op::Put, false, table, b"k", &[b'x'; 1000], 0);
         }
-        batch.mark(place(1));
+        batch.resume_at(place(1));
         writer.append(&batch, 0).unwrap();
         writer.commit().unwrap();
         faulty.bytes(&segment_name(1)).len()

@@ -22,10 +22,10 @@ use crate::recover::{Recovered, recover};
 /// The writer of a journal. Cheap to clone; all clones share one writer. When the last clone is dropped, uncommitted
 /// data is lost.
 #[derive(Clone)]
-pub struct Writer(Arc<Shared>);
+pub struct Writer(Arc<WriterState>);
 
 /// Lock order: a caller that holds `back` may lock `front`, but never the other way round.
-struct Shared {
+struct WriterState {
     front: Mutex<Front>,
     back: Mutex<Back>,
     durable: AtomicU64,
@@ -41,7 +41,7 @@ impl Writer {
     pub fn open(disk: Arc<dyn Disk>, options: Options) -> Result<(Self, Recovered)> {
         let (found, state, salt) = recover(&disk, &options)?;
         let back = Back::new(disk, options.waiting_bytes);
-        let shared = Shared {
+        let shared = WriterState {
             durable: AtomicU64::new(found.last),
             front: Mutex::new(Front::new(options, found.last, salt, state)),
             back: Mutex::new(back),

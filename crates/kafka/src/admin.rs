@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use crate::client::{
     Context, {self},
 };
-use crate::state::State;
+use crate::state::CaptureState;
 use crate::topic::Topic;
 
 /// LIMIT: bytes of the largest record in a topic that driftless creates. Kafka's default of 1 MiB is too small for the
@@ -71,7 +71,7 @@ impl<'t> Admin<'t> {
     ///
     /// # Errors
     /// Config, if a topic is not compacted, or if the number of partitions does not fit the configuration.
-    pub(crate) fn check(&self, state: Option<&State>) -> Result<Option<TopicConfig>> {
+    pub(crate) fn check(&self, state: Option<&CaptureState>) -> Result<Option<TopicConfig>> {
         let (options, state_topic) = (&self.topic.options, self.topic.state_topic());
         state.map_or(Ok(()), |state| refuse_other_partitions(self.topic, state))?;
         let found = self.find(&options.topic)?;
@@ -137,7 +137,7 @@ impl<'t> Admin<'t> {
 }
 
 /// Fails if the configured number of partitions has changed since the capture began.
-pub(crate) fn refuse_other_partitions(topic: &Topic, state: &State) -> Result<()> {
+pub(crate) fn refuse_other_partitions(topic: &Topic, state: &CaptureState) -> Result<()> {
     let (began, configured) = (state.ends.len(), usize::from(topic.options.partitions));
     if began == configured {
         return Ok(());

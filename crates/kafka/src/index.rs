@@ -17,7 +17,7 @@ use rusqlite::{Connection, OptionalExtension as _, params};
 
 use crate::state::{LogPosition, TableId};
 use crate::topic::reader::{
-    Reader, {self},
+    PartitionReader, {self},
 };
 use crate::topic::{Metadata, Topic};
 
@@ -48,7 +48,7 @@ pub(crate) struct Rows {
     topic: Arc<Topic>,
     file: Connection,
     /// The reader that fills the file; `None` while the topic does not exist.
-    reader: Option<Reader>,
+    reader: Option<PartitionReader>,
     metadata: Metadata,
     /// When the file was last used; `None` if it is kept for as long as the index lives.
     used: Option<Instant>,
@@ -120,7 +120,7 @@ impl Rows {
         let (cluster, name) = (&topic.cluster, &topic.options.topic);
         if reader.is_none() && cluster.describe(name)?.1.is_some() {
             let from: Vec<_> = partitions.iter().map(|partition| (*partition, 0)).collect();
-            *reader = Some(Reader::open(cluster, name, &from, PREFETCH)?);
+            *reader = Some(PartitionReader::open(cluster, name, &from, PREFETCH)?);
         }
         let Some(reader) = reader else { return Ok(()) };
         let mut targets = Vec::new();

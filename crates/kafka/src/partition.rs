@@ -6,14 +6,14 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::Checkpoint;
 
 use crate::admin;
-use crate::state::State;
+use crate::state::CaptureState;
 use crate::topic::Topic;
 
 /// One partition of a topic. All methods block.
 pub(crate) struct Partition {
     pub(crate) topic: Arc<Topic>,
     pub(crate) index: u16,
-    /// What the topic must hold for this destination, such as `cluster`; see [`State::contents`].
+    /// What the topic must hold for this destination, such as `cluster`; see [`CaptureState::contents`].
     pub(crate) contents: String,
 }
 
@@ -22,7 +22,7 @@ impl Partition {
     ///
     /// # Errors
     /// Transient, if no capture has begun. Config, if the topic does not match the configuration.
-    pub(crate) fn state(&self) -> Result<Arc<State>> {
+    pub(crate) fn state(&self) -> Result<Arc<CaptureState>> {
         let Some(state) = self.topic.read()?.state else {
             let what = "no capture has written it yet; run a pipeline that has this topic as `dst`";
             return Err(Error::transient(what).during(self.topic.attempt("apply")));
@@ -41,13 +41,13 @@ impl Partition {
 
     /// Reads the capture's state, and fails unless the partition has every row. A copy of an incomplete partition would
     /// remove the missing rows from the destination.
-    pub(crate) fn complete_state(&self) -> Result<Arc<State>> {
+    pub(crate) fn complete_state(&self) -> Result<Arc<CaptureState>> {
         let state = self.state()?;
         self.refuse_incomplete(&state).map(|()| state)
     }
 
     /// Fails if the capture is still copying, or if the partition has lost records.
-    pub(crate) fn refuse_incomplete(&self, state: &State) -> Result<()> {
+    pub(crate) fn refuse_incomplete(&self, state: &CaptureState) -> Result<()> {
         let topic = &self.topic;
         let (first, _) = topic.cluster.offsets(&topic.options.topic, self.index.into())?;
         let why = match state.is_whole {
@@ -58,7 +58,7 @@ impl Partition {
         Err(Error::transient(why).during(topic.attempt("apply")))
     }
 
-    pub(crate) fn end(&self, state: &State) -> Checkpoint {
+    pub(crate) fn end(&self, state: &CaptureState) -> Checkpoint {
         [(state.partition(self.index), state.ends[usize::from(self.index)].position())].into_iter().collect()
     }
 }

@@ -21,7 +21,7 @@ use crate::index::Index;
 use crate::partition::Partition;
 use crate::state::{LogPosition, TableId};
 use crate::topic::reader::{
-    Reader, Step, {self},
+    PartitionReader, Step, {self},
 };
 use crate::topic::{Metadata, Topic};
 use crate::{client, store};
@@ -48,7 +48,7 @@ impl Source for KafkaSource {
         })
     }
 
-    fn pin(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
         let partition = Arc::clone(&self.partition);
         client::blocking(move || Ok(partition.end(&*partition.complete_state()?)))
     }
@@ -93,7 +93,7 @@ struct Follower {
 }
 
 impl Follower {
-    fn open(partition: Arc<Partition>, from: &Checkpoint, prefetch: usize) -> Result<(Self, Reader)> {
+    fn open(partition: Arc<Partition>, from: &Checkpoint, prefetch: usize) -> Result<(Self, PartitionReader)> {
         let (topic, state) = (&partition.topic, partition.state()?);
         let id = state.partition(partition.index);
         let sent = from.get(&id).clone();
@@ -101,13 +101,19 @@ impl Follower {
         let mut metadata = topic.cached();
         let prepared = store::tables(topic, &mut metadata)?.iter().map(|table| table.name.clone()).collect();
         let start = [(i32::from(partition.index), log_position.offset)];
-        let reader = Reader::open(&topic.cluster, &topic.options.topic, &start, prefetch)?;
+        let reader = PartitionReader::open(&topic.cluster, &topic.options.topic, &start, prefetch)?;
         let (skip, table, scratch, has_warned) = (sent.ordinal(), None, Vec::new(), false);
         Ok((Self { partition, id, metadata, prepared, log_position, sent, skip, table, scratch, has_warned }, reader))
     }
 
     /// Sends batches to `out` until its receiver is gone.
-    fn run(&mut self, reader: &mut Reader, pool: &Pool, runtime: &Handle, out: &mpsc::Sender<Batch>) -> Result<()> {
+    fn run(
+        &mut self,
+        reader: &mut PartitionReader,
+        pool: &Pool,
+        runtime: &Handle,
+        out: &mpsc::Sender<Batch>,
+    ) -> Result<()> {
         loop {
             let take = async {
                 tokio::select! {
@@ -118,7 +124,7 @@ impl Follower {
             let Some(mut batch) = runtime.block_on(take) else { return Ok(()) };
             batch.begin(&self.id, self.sent.clone(), Steps::Ordinal);
             self.table = None;
-            while batch.marks().is_empty() && !out.is_closed() {
+            while batch.resume_points().is_empty() && !out.is_closed() {
                 self.wait(reader, &mut batch)?;
             }
             let mut step = Ok(Step::Record);
@@ -134,7 +140,7 @@ impl Follower {
     }
 
     /// Waits a moment for a record, and adds it to `batch`. Fails if Kafka has removed the next record.
-    fn wait(&mut self, reader: &mut Reader, batch: &mut Batch) -> Result<()> {
+    fn wait(&mut self, reader: &mut PartitionReader, batch: &mut Batch) -> Result<()> {
         let (topic, index) = (Arc::clone(&self.partition.topic), self.partition.index);
         // The engine asks for the head every second, which keeps this state fresh.
         let state = topic.cached().state;
@@ -174,7 +180,7 @@ impl Follower {
         }
         self.log_position = LogPosition { sequence: header.sequence, offset: record.offset() + 1 };
         if self.skip == 0 {
-            batch.mark(self.log_position.position());
+            batch.resume_at(self.log_position.position());
         }
         Ok(())
     }

@@ -16,13 +16,13 @@ use driftless_core::model::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The key of the record that holds the [`State`].
+/// The key of the record that holds the [`CaptureState`].
 pub(crate) const STATE: &str = "state";
 /// The key prefix of a record that describes a table. The table's id follows the prefix.
 pub(crate) const TABLE: &str = "table/";
 
-/// LIMIT: driftless counts the age of [`State::complete`] as lag only above this many microseconds. The margin keeps
-/// clock skew between machines from appearing as lag. A running capture updates `complete` every three seconds.
+/// LIMIT: driftless counts the age of [`CaptureState::complete`] as lag only above this many microseconds. The margin
+/// keeps clock skew between machines from appearing as lag. A running capture updates `complete` every three seconds.
 const MAX_SILENCE: Micros = 10_000_000;
 
 /// Identifies a table together with the layout of its bodies. Teleport's items have the id 0.
@@ -53,7 +53,7 @@ impl LogPosition {
 /// The capture's state: what it has written, and which process owns the topic.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct State {
+pub(crate) struct CaptureState {
     /// The identity of the topic, which the first claim chooses.
     pub(crate) identity: String,
     /// A random id that the capture replaces when the topic has lost records. A new id makes all appliers resync.
@@ -75,11 +75,11 @@ pub(crate) struct State {
     pub(crate) lag_ms: u64,
     /// The newest heartbeat of each Teleport auth server: maps the row's key to the row's body, in base64.
     pub(crate) heartbeats: BTreeMap<String, String>,
-    /// The stream that writes the topic; `None` after `forget`.
-    pub(crate) stream: Option<TopicOwner>,
+    /// The pipeline that writes the topic; `None` after `forget`.
+    pub(crate) pipeline: Option<TopicOwner>,
 }
 
-/// The record of the stream that writes a topic. Such a stream has exactly one lane.
+/// The record of the pipeline that writes a topic. Such a pipeline has exactly one lane.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct TopicOwner {
     pub(crate) name: String,
@@ -87,7 +87,7 @@ pub(crate) struct TopicOwner {
     pub(crate) lane: LaneRecord,
 }
 
-impl State {
+impl CaptureState {
     /// Decodes the value of the record [`STATE`].
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self> {
         let state: Self =
@@ -95,23 +95,23 @@ impl State {
         if state.ends.is_empty() || state.ends.len() != state.starts.len() { Err(broken()) } else { Ok(state) }
     }
 
-    /// Returns the record of `stream`; `None` if `stream` does not write this topic.
-    pub(crate) fn record(&self, stream: &PipelineId) -> Option<PipelineRecord> {
-        let own = self.stream.as_ref().filter(|own| own.name == stream.as_str())?;
+    /// Returns the record of `pipeline`; `None` if `pipeline` does not write this topic.
+    pub(crate) fn record(&self, pipeline: &PipelineId) -> Option<PipelineRecord> {
+        let own = self.pipeline.as_ref().filter(|own| own.name == pipeline.as_str())?;
         Some(PipelineRecord { lanes: vec![own.lane.clone()], ..own.manifest.clone() })
     }
 
-    /// Records the stream's last commit.
+    /// Records the pipeline's last commit.
     pub(crate) fn advance(&mut self, number: u64, checkpoint: &Checkpoint) {
-        if let Some(TopicOwner { lane, .. }) = &mut self.stream {
+        if let Some(TopicOwner { lane, .. }) = &mut self.pipeline {
             (lane.number, lane.checkpoint) = (number, checkpoint.clone());
         }
         let has = |is_match: fn(CheckpointEntry<'_>) -> bool| {
-            checkpoint.marks().any(|(mark, at)| is_match(mark) && *at == Position::End)
+            checkpoint.entries().any(|(entry, at)| is_match(entry) && *at == Position::End)
         };
         self.is_whole =
-            has(|mark| matches!(mark, CheckpointEntry::Settled(_) | CheckpointEntry::Walk(WalkId::Clone(_))))
-                && !has(|mark| mark == CheckpointEntry::Replaced);
+            has(|entry| matches!(entry, CheckpointEntry::Settled(_) | CheckpointEntry::Walk(WalkId::Clone(_))))
+                && !has(|entry| entry == CheckpointEntry::Replaced);
     }
 
     /// Returns the name of a partition in checkpoints.
@@ -172,9 +172,9 @@ mod tests {
 
     #[test]
     fn a_topic_is_whole_only_while_the_capture_is_consistent() {
-        let is_whole = |marks: &[CheckpointEntry<'_>]| {
-            let mut state = State { is_whole: true, ..State::default() };
-            state.advance(1, &marks.iter().map(|mark| (mark.id(), Position::End)).collect());
+        let is_whole = |entries: &[CheckpointEntry<'_>]| {
+            let mut state = CaptureState { is_whole: true, ..CaptureState::default() };
+            state.advance(1, &entries.iter().map(|entry| (entry.id(), Position::End)).collect());
             state.is_whole
         };
         assert!(is_whole(&[CheckpointEntry::Settled(2)]) && is_whole(&[CheckpointEntry::Walk(WalkId::Clone(1))]));
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_silent_capture_adds_its_silence_to_the_lag() {
-        let state = State { complete: Some(1_000_000), lag_ms: 700, ..State::default() };
+        let state = CaptureState { complete: Some(1_000_000), lag_ms: 700, ..CaptureState::default() };
         assert_eq!(state.delay(4_000_000), Duration::from_millis(700));
         assert_eq!(state.delay(61_000_000), Duration::from_secs(60));
     }

@@ -12,7 +12,7 @@ use driftless_core::store::{Range, Stamp, Store};
 use crate::index::Index;
 use crate::partition::Partition;
 use crate::sink::Catalog;
-use crate::state::{State, TableId};
+use crate::state::{CaptureState, TableId};
 use crate::topic::{Metadata, Topic};
 
 /// A range's name is its table's name plus this suffix. Each table is a single range, because one index file holds all
@@ -46,7 +46,7 @@ pub(crate) fn tables(topic: &Topic, metadata: &mut Metadata) -> Result<Vec<Arc<T
 
 impl Role {
     /// Reads the capture's state. For an applier, fails like [`Partition::state`].
-    pub(crate) fn state(&self, topic: &Topic) -> Result<Option<Arc<State>>> {
+    pub(crate) fn state(&self, topic: &Topic) -> Result<Option<Arc<CaptureState>>> {
         if let Self::Applier(partition) = self { partition.state().map(Some) } else { Ok(topic.read()?.state) }
     }
 
@@ -136,7 +136,7 @@ impl Store for KafkaStore {
                     Ok(batch.bytes() < fill_bytes)
                 })
             })?;
-            batch.mark(if is_done { Position::End } else { batch.position(batch.len() - 1) });
+            batch.resume_at(if is_done { Position::End } else { batch.position(batch.len() - 1) });
             Ok(batch)
         })
     }
@@ -201,7 +201,7 @@ impl Store for Heartbeats {
     fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, _: usize) -> Fut<'a, Batch> {
         Box::pin(async {
             let mut page = self.read(&range.table, batch, |key| Position::at(key) > *after).await?;
-            page.mark(Position::End);
+            page.resume_at(Position::End);
             Ok(page)
         })
     }

@@ -23,7 +23,7 @@ fn options(settings: &Options, pipeline: &PipelineOptions<'_>) -> Options {
     // Only `src` has the key `tables`. The sink creates and compares the same tables.
     let source = settings_of::<Options>(pipeline.source).or(settings.is_audit.then_some(settings));
     Options {
-        stream: pipeline.name.to_owned(),
+        pipeline: pipeline.name.to_owned(),
         tables: source.map(|source| source.tables.clone()).unwrap_or_default(),
         state_dir: pipeline.state_dir.clone(),
         memory: pipeline.memory,
@@ -150,7 +150,7 @@ impl Inspect for Server {
 }
 
 impl Slot for Server {
-    fn inbound_stream<'a>(&'a self, place: &'a str) -> Fut<'a, Option<String>> {
+    fn inbound_pipeline<'a>(&'a self, place: &'a str) -> Fut<'a, Option<String>> {
         Box::pin(async move {
             let client = self.endpoint.borrow().await?;
             ledger::feeder(&client, place).await.inspect(|_| client.give_back())

@@ -1,7 +1,7 @@
 //! The configuration of one PostgreSQL endpoint: plain values, and the names derived from them.
 //!
 //! Invariant: neither `Debug` nor any error shows a connection string. Slot and publication get their names from the
-//! stream name alone. So a restart, a second machine and `drop-slot` find the same slot and publication.
+//! pipeline name alone. So a restart, a second machine and `drop-slot` find the same slot and publication.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 /// Longest name that a PostgreSQL server does not truncate, in bytes.
 const NAME_MAX: usize = 63;
 /// LIMIT: length of the hash at the end of a shortened or altered slot name, in hexadecimal digits. A server has few
-/// streams, so 32 bits are enough to keep their slot names distinct.
+/// pipelines, so 32 bits are enough to keep their slot names distinct.
 const HASH_DIGITS: usize = 8;
 
 /// How a connection authenticates: the values of Teleport's `auth_mode`.
@@ -37,7 +37,7 @@ pub struct Options {
     /// Connection string of the change feed, if the feed has its own (Teleport's `change_feed_conn_string`).
     pub change_feed_conn_string: Option<String>,
     /// `conn_string` and `change_feed_conn_string` as configured, with their `${file:…}` references. driftless rereads
-    /// the referenced files, because a password may change while a stream runs.
+    /// the referenced files, because a password may change while a pipeline runs.
     pub secrets: Vec<Secret>,
     /// How connections authenticate.
     pub auth_mode: AuthMode,
@@ -51,7 +51,7 @@ pub struct Options {
     /// Patterns of tables in the raw layout, `schema.name` with `*` and `?`; empty in the Teleport layout.
     pub tables: Vec<String>,
     /// Name of the pipeline. The names of the slot and the publication are derived from it.
-    pub stream: String,
+    pub pipeline: String,
     /// Directory for local state.
     pub state_dir: PathBuf,
     /// Memory budget of the pipeline in bytes.
@@ -72,8 +72,8 @@ pub struct Options {
 }
 
 impl Options {
-    /// Creates options for a stream and a connection string, with the documented defaults.
-    pub fn new(stream: impl Into<String>, conn_string: impl Into<String>) -> Self {
+    /// Creates options for a pipeline and a connection string, with the documented defaults.
+    pub fn new(pipeline: impl Into<String>, conn_string: impl Into<String>) -> Self {
         Self {
             conn_string: conn_string.into(),
             change_feed_conn_string: None,
@@ -83,7 +83,7 @@ impl Options {
             is_audit: false,
             has_siblings: false,
             tables: Vec::new(),
-            stream: stream.into(),
+            pipeline: pipeline.into(),
             state_dir: PathBuf::from("driftless-state"),
             memory: 256 << 20,
             parallel: 100,
@@ -101,21 +101,21 @@ impl Options {
         if self.is_audit { Layout::Cluster } else { self.layout }
     }
 
-    /// Returns the name of this stream's replication slot: `driftless_<name>`. If PostgreSQL would not accept that
+    /// Returns the name of this pipeline's replication slot: `driftless_<name>`. If PostgreSQL would not accept that
     /// name, driftless replaces the invalid characters and shortens the name as needed. It then appends a hash of the
-    /// stream's name, so that no two streams share a slot.
+    /// pipeline's name, so that no two pipelines share a slot.
     pub fn slot(&self) -> String {
-        object_name(&self.stream)
+        object_name(&self.pipeline)
     }
 
-    /// Returns the name of this stream's publication, which is also the name of its slot.
+    /// Returns the name of this pipeline's publication, which is also the name of its slot.
     pub fn publication(&self) -> String {
-        object_name(&self.stream)
+        object_name(&self.pipeline)
     }
 }
 
-fn object_name(stream: &str) -> String {
-    let plain = format!("driftless_{stream}");
+fn object_name(pipeline: &str) -> String {
+    let plain = format!("driftless_{pipeline}");
     let fits = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
     if plain.len() <= NAME_MAX && plain.chars().all(fits) {
         return plain;
@@ -123,7 +123,7 @@ fn object_name(stream: &str) -> String {
     let mut name: String =
         plain.chars().map(|c| c.to_ascii_lowercase()).map(|c| if fits(c) { c } else { '_' }).collect();
     name.truncate(NAME_MAX - HASH_DIGITS - 1);
-    let digest = Sha256::digest(stream.as_bytes());
+    let digest = Sha256::digest(pipeline.as_bytes());
     name.push('_');
     name.push_str(&hex::encode(&digest[..HASH_DIGITS / 2]));
     name
@@ -132,7 +132,7 @@ fn object_name(stream: &str) -> String {
 impl fmt::Debug for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Options")
-            .field("stream", &self.stream)
+            .field("pipeline", &self.pipeline)
             .field("auth_mode", &self.auth_mode)
             .field("layout", &self.layout)
             .field("tables", &self.tables)
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unsuitable_stream_name_adds_a_hash_to_the_slot_name() {
+    fn unsuitable_pipeline_name_adds_a_hash_to_the_slot_name() {
         assert_eq!(Options::new("cluster_1", "").slot(), "driftless_cluster_1");
         assert_eq!(Options::new("postgresql-to-sqlite", "").slot(), "driftless_postgresql_to_sqlite_e6a27856");
         assert_ne!(Options::new("a-b", "").slot(), Options::new("a.b", "").slot());
@@ -169,8 +169,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_stream_name_gives_a_legal_slot_name(stream in ".{0,120}") {
-            let slot = Options::new(stream, "").slot();
+        fn every_pipeline_name_gives_a_legal_slot_name(pipeline in ".{0,120}") {
+            let slot = Options::new(pipeline, "").slot();
             prop_assert!(slot.len() <= NAME_MAX);
             prop_assert!(slot.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_'));
         }

@@ -57,8 +57,9 @@ pub struct Shape {
     /// was never rewritten; `None` if that is unknown. Rewrites matter because they
     /// move the value of [`Column::older`] from the catalog into the rows.
     pub rewritten: Option<String>,
-    /// Fingerprint of the table's entry in the publication, see [`super::admin::publication::State::fingerprint`]. Set
-    /// only if a store reads the table for a stream that follows the source. Not serialized.
+    /// Fingerprint of the table's entry in the publication, see
+    /// [`super::admin::publication::PublicationState::fingerprint`]. Set only if a store reads the table for a stream
+    /// that follows the source. Not serialized.
     #[serde(skip)]
     pub published: String,
     /// Object id and file number of the table, and object id of its TOAST table (0 for none). For a partitioned table,

@@ -1,4 +1,4 @@
-//! Writes a stream to a PostgreSQL database, the destination.
+//! Writes a pipeline to a PostgreSQL database, the destination.
 //!
 //! The sink keeps its records (checkpoints, and who owns each lane) in schema `driftless` of the destination database.
 //! So one transaction commits the data and its checkpoint, and an operator can read the records with psql. Invariants:
@@ -9,8 +9,8 @@ pub mod build;
 pub mod claim;
 pub mod dry_run;
 pub mod forget;
-pub mod heartbeat;
 pub mod indexes;
+pub mod keepalive;
 pub mod ledger;
 mod names;
 
@@ -42,10 +42,10 @@ const BYTES: usize = 12 << 20;
 /// commit.
 const MEMORY_SHARE: usize = 8;
 
-/// A PostgreSQL database that receives a stream.
+/// A PostgreSQL database that receives a pipeline.
 pub struct PgSink {
     destination: Arc<Destination>,
-    heartbeats: heartbeat::Heartbeats,
+    keepalives: keepalive::Keepalives,
     /// An idle session, which `inspect` reuses.
     spare: Spare<Session>,
 }
@@ -56,8 +56,8 @@ impl PgSink {
     /// # Errors
     /// Config if the connection string cannot be read.
     pub fn new(options: &Options) -> Result<Self> {
-        let (heartbeats, spare) = Default::default();
-        Ok(Self { destination: Arc::new(Destination::new(options)?), heartbeats, spare })
+        let (keepalives, spare) = Default::default();
+        Ok(Self { destination: Arc::new(Destination::new(options)?), keepalives, spare })
     }
 
     /// Awaits `work`, and reports a long wait: see [`locks::watched`].
@@ -80,10 +80,10 @@ impl Sink for PgSink {
         self.destination.attach_source(source);
     }
 
-    fn inspect<'a>(&'a self, stream: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
+    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
         self.watched("the destination's records", async move {
             let session = self.spare.borrow(Session::open(&self.destination), |session| &session.client).await?;
-            ledger::inspect(&session.client, stream).await.inspect(|_| session.give_back())
+            ledger::inspect(&session.client, pipeline).await.inspect(|_| session.give_back())
         })
     }
 
@@ -94,8 +94,8 @@ impl Sink for PgSink {
         })
     }
 
-    fn heartbeat<'a>(&'a self, stream: &'a PipelineId, lane: u16, epoch: u64) -> Fut<'a, ()> {
-        Box::pin(self.heartbeats.send(&self.destination, stream, lane, epoch))
+    fn keepalive<'a>(&'a self, pipeline: &'a PipelineId, lane: u16, epoch: u64) -> Fut<'a, ()> {
+        Box::pin(self.keepalives.send(&self.destination, pipeline, lane, epoch))
     }
 
     fn prepare<'a>(&'a self, tables: &'a [Arc<Table>], load: bool) -> Fut<'a, ()> {
@@ -114,8 +114,8 @@ impl Sink for PgSink {
         self.watched("the destination to build keys and indexes", build::settle(&self.destination, tables))
     }
 
-    fn forget<'a>(&'a self, stream: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
-        Box::pin(forget::forget(&self.destination, stream, seen))
+    fn forget<'a>(&'a self, pipeline: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
+        Box::pin(forget::forget(&self.destination, pipeline, seen))
     }
 }
 

@@ -11,11 +11,11 @@ use rusqlite::{Connection, OpenFlags};
 
 use crate::fault::fault;
 use crate::options::{Options, Role};
-use crate::reader::{Reader, uri};
+use crate::reader::{FileReader, uri};
 use crate::watch::Watch;
 
 /// Checks the path of a backend and returns a reader of its file; `None` for a sink that does not exist yet.
-pub fn locate(options: &Options, role: Role) -> Result<Option<Reader>> {
+pub fn locate(options: &Options, role: Role) -> Result<Option<FileReader>> {
     check_path(&options.path)?;
     let file = options.file();
     let refused = |why: &str| Error::refused(format!("cannot open {}: {why}", file.display()));
@@ -25,7 +25,7 @@ pub fn locate(options: &Options, role: Role) -> Result<Option<Reader>> {
         }
         Ok(_) => match Watch::new(&file).signature() {
             Ok(signature) if signature.is_database() => {
-                Ok(Some(Reader::new(&file, options.busy_timeout, role == Role::Sink)))
+                Ok(Some(FileReader::new(&file, options.busy_timeout, role == Role::Sink)))
             }
             Ok(_) => Err(refused("the file is not a SQLite database, or it is encrypted")),
             Err(error) => Err(refused("driftless cannot read it").because(error)),
@@ -42,7 +42,7 @@ pub fn locate(options: &Options, role: Role) -> Result<Option<Reader>> {
 
 /// Checks the path like [`locate`], but before the file is needed. A missing or unusable file gives `None` instead of
 /// an error, because its disk may be mounted later.
-pub fn locate_early(options: &Options, role: Role) -> Result<Option<Reader>> {
+pub fn locate_early(options: &Options, role: Role) -> Result<Option<FileReader>> {
     match locate(options, role) {
         Err(error) if error.fault() == Fault::Refused => Ok(None),
         located => located,

@@ -39,17 +39,17 @@ use crate::watch::{FileId, Signature, Watch, beside};
 const KEPT: usize = 4;
 
 /// Reads one database file.
-pub struct Reader {
+pub struct FileReader {
     file: PathBuf,
     busy: Duration,
     ours: bool,
-    state: Mutex<State>,
+    state: Mutex<ReaderState>,
 }
 
 /// Whether table `kv` exists, whether `events` exists, and the SQL expression in [`View::revision`].
 type Tables = (bool, bool, &'static str);
 
-struct State {
+struct ReaderState {
     watch: Watch,
     /// Caches which tables a file has, with the file's schema cookie (SQLite's schema version). The reader queries the
     /// tables again only if the cookie has changed.
@@ -78,16 +78,16 @@ pub struct View<'a> {
 const QUICK_TRIES: i32 = 128;
 
 enum OpenMode {
-    Shared,
+    SourceHandle,
     Immutable,
     Ours,
 }
 
-impl Reader {
+impl FileReader {
     /// Creates a reader of the database `file`, but opens nothing yet. `busy`: how long to wait for a lock. `ours`: the
     /// file is a sink.
     pub fn new(file: &Path, busy: Duration, ours: bool) -> Self {
-        let state = Mutex::new(State { watch: Watch::new(file), tables: None, kept: Vec::new() });
+        let state = Mutex::new(ReaderState { watch: Watch::new(file), tables: None, kept: Vec::new() });
         Self { file: file.to_owned(), busy, ours, state }
     }
 
@@ -149,7 +149,7 @@ impl Reader {
 
     fn open(&self, open_mode: &OpenMode) -> rusqlite::Result<Connection> {
         let (mode, query) = match open_mode {
-            OpenMode::Shared => (OpenFlags::SQLITE_OPEN_READ_ONLY, "mode=ro&readonly_shm=1"),
+            OpenMode::SourceHandle => (OpenFlags::SQLITE_OPEN_READ_ONLY, "mode=ro&readonly_shm=1"),
             OpenMode::Immutable => (OpenFlags::SQLITE_OPEN_READ_ONLY, "mode=ro&immutable=1"),
             OpenMode::Ours => (OpenFlags::SQLITE_OPEN_READ_WRITE, "mode=rw"),
         };
@@ -173,13 +173,13 @@ impl Reader {
             return Ok(OpenMode::Ours);
         }
         if !before.is_wal() {
-            return Ok(OpenMode::Shared);
+            return Ok(OpenMode::SourceHandle);
         }
         let log = fs::metadata(beside(&self.file, "-wal")).map(|meta| meta.len()).ok();
         let index = fs::metadata(beside(&self.file, "-shm")).is_ok();
         let not_now = |why: &str| Err(Error::transient(format!("cannot read {}: {why}", self.file.display())));
         match (log, index) {
-            (Some(_), true) => Ok(OpenMode::Shared),
+            (Some(_), true) => Ok(OpenMode::SourceHandle),
             (None, _) | (Some(0), false) if before.is_settled() => Ok(OpenMode::Immutable),
             (None, _) | (Some(0), false) => not_now("another process has just closed it"),
             (Some(_), false) => not_now(
@@ -265,7 +265,7 @@ pub(crate) async fn blocking<T: Send + 'static>(f: impl FnOnce() -> Result<T> + 
     }
 }
 
-pub(crate) fn no_table(reader: &Reader) -> Error {
+pub(crate) fn no_table(reader: &FileReader) -> Error {
     let file = reader.file().display();
     Error::refused(format!("cannot read {file}: it has no table kv, so it is not a Teleport backend"))
 }

@@ -1,4 +1,4 @@
-//! Reads and writes the records of streams at a sink. They are in the same file as the data; [`crate::schema`] has
+//! Reads and writes the records of pipelines at a sink. They are in the same file as the data; [`crate::schema`] has
 //! their tables. Everything here runs inside the caller's transaction.
 //!
 //! A commit is compare-and-set on its lane's row (epoch and number); a claim raises the epoch.
@@ -14,16 +14,16 @@ use rusqlite::{Connection, OptionalExtension, Params, params};
 
 use crate::fault::fault;
 
-/// Reads the record of a stream, if there is one.
-pub fn inspect(connection: &Connection, stream: &PipelineId) -> Result<Option<PipelineRecord>> {
-    let attempt = format!("read the record of pipeline {stream}");
+/// Reads the record of a pipeline, if there is one.
+pub fn inspect(connection: &Connection, pipeline: &PipelineId) -> Result<Option<PipelineRecord>> {
+    let attempt = format!("read the record of pipeline {pipeline}");
     let sql = "select manifest from driftless_pipeline where name = ?1";
-    let manifest = connection.query_row(sql, [stream.as_str()], |row| row.get::<_, String>(0)).optional();
+    let manifest = connection.query_row(sql, [pipeline.as_str()], |row| row.get::<_, String>(0)).optional();
     let Some(manifest) = manifest.map_err(|error| fault(&attempt, error))? else { return Ok(None) };
     let mut record = PipelineRecord::from_manifest(manifest.as_bytes()).map_err(|error| error.during(&attempt))?;
     for (number, known) in (0..).zip(&mut record.lanes) {
-        if let Some(found) = lane(connection, stream, number)? {
-            *known = LaneRecord { checkpoint: checkpoint(connection, stream, number)?, ..found };
+        if let Some(found) = lane(connection, pipeline, number)? {
+            *known = LaneRecord { checkpoint: checkpoint(connection, pipeline, number)?, ..found };
         }
     }
     Ok(Some(record))
@@ -31,31 +31,31 @@ pub fn inspect(connection: &Connection, stream: &PipelineId) -> Result<Option<Pi
 
 /// Claims one lane: fails if the claim is not allowed, else raises the lane's epoch and returns its record.
 pub fn claim(connection: &Connection, claim: &Claim) -> Result<LaneRecord> {
-    let (attempt, stream) = (claim.to_string(), claim.stream.as_str());
+    let (attempt, pipeline) = (claim.to_string(), claim.pipeline.as_str());
     let Takeover { record, lane, resets, .. } = admit(connection, claim, &attempt)?;
     if resets {
-        crate::schema::delete_lanes(connection, stream).map_err(|error| fault(&attempt, error))?;
+        crate::schema::delete_lanes(connection, pipeline).map_err(|error| fault(&attempt, error))?;
     }
-    execute(connection, &attempt, "replace into driftless_pipeline values (?1, ?2)", (stream, record.manifest()))?;
+    execute(connection, &attempt, "replace into driftless_pipeline values (?1, ?2)", (pipeline, record.manifest()))?;
     let sql = "insert into driftless_lane values (?1, ?2, ?3, 0) on conflict do update set epoch = excluded.epoch";
-    execute(connection, &attempt, sql, (stream, claim.lane, lane.epoch.cast_signed()))?;
+    execute(connection, &attempt, sql, (pipeline, claim.lane, lane.epoch.cast_signed()))?;
     for (partition, position) in lane.checkpoint.iter() {
-        move_to(connection, &claim.stream, claim.lane, partition, position)?;
+        move_to(connection, &claim.pipeline, claim.lane, partition, position)?;
     }
     Ok(lane)
 }
 
-/// Adds the mark [`CheckpointEntry::Replaced`] to every lane of every stream. The mark says that the destination has
+/// Adds the mark [`CheckpointEntry::Replaced`] to every lane of every pipeline. The mark says that the destination has
 /// lost its items, but still has the checkpoints.
 pub fn mark_replaced(connection: &Connection) -> Result<()> {
-    let text = "insert into driftless_checkpoint (stream, lane, partition, position) \
-        select stream, lane, ?1, ?2 from driftless_lane where true on conflict do nothing";
-    let mark = (CheckpointEntry::Replaced.to_string(), Position::End.to_string());
-    execute(connection, "record that all items are gone", text, mark).map(drop)
+    let text = "insert into driftless_checkpoint (pipeline, lane, partition, position) \
+        select pipeline, lane, ?1, ?2 from driftless_lane where true on conflict do nothing";
+    let entry = (CheckpointEntry::Replaced.to_string(), Position::End.to_string());
+    execute(connection, "record that all items are gone", text, entry).map(drop)
 }
 
-/// Checks whether a claim is allowed, and returns what it changes. Fails if the stream began
-/// with other backends, layouts or prefixes. Also fails if another stream writes to this destination; see
+/// Checks whether a claim is allowed, and returns what it changes. Fails if the pipeline began
+/// with other backends, layouts or prefixes. Also fails if another pipeline writes to this destination; see
 /// [`ledger::refuse_neighbours`].
 ///
 /// # Errors
@@ -64,10 +64,10 @@ pub(crate) fn admit(connection: &Connection, claim: &Claim, attempt: &str) -> Re
     let text = "select name from driftless_pipeline where name <> ?1";
     let others = connection
         .prepare(text)
-        .and_then(|mut query| query.query_map([claim.stream.as_str()], |row| row.get(0))?.collect());
+        .and_then(|mut query| query.query_map([claim.pipeline.as_str()], |row| row.get(0))?.collect());
     let others: Vec<String> = others.map_err(|error| fault(attempt, error))?;
     ledger::refuse_neighbours(claim, "the destination", others)?;
-    Takeover::of(claim, "", inspect(connection, &claim.stream)?.as_ref(), false)
+    Takeover::of(claim, "", inspect(connection, &claim.pipeline)?.as_ref(), false)
 }
 
 /// Raises the lane's commit number from `number - 1` to `number`, if the lane still has the epoch `epoch`. Returns
@@ -75,21 +75,21 @@ pub(crate) fn admit(connection: &Connection, claim: &Claim, attempt: &str) -> Re
 /// number that the engine has sent to the writer.
 pub fn raise_number(
     connection: &Connection,
-    stream: &PipelineId,
+    pipeline: &PipelineId,
     lane: u16,
     epoch: u64,
     number: u64,
     highest_sent: u64,
 ) -> Result<CommitState> {
-    let attempt = format!("apply commit {number} on lane {lane} of pipeline {stream}");
+    let attempt = format!("apply commit {number} on lane {lane} of pipeline {pipeline}");
     let bug = |what: &str| Error::bug(format!("cannot {attempt}: {what}"));
     let before = number.checked_sub(1).ok_or_else(|| bug("commit numbers must start at 1"))?;
-    let sql = "update driftless_lane set number = ?4 where stream = ?1 and lane = ?2 and epoch = ?3 and number = ?5";
-    let values = (stream.as_str(), lane, epoch.cast_signed(), number.cast_signed(), before.cast_signed());
+    let sql = "update driftless_lane set number = ?4 where pipeline = ?1 and lane = ?2 and epoch = ?3 and number = ?5";
+    let values = (pipeline.as_str(), lane, epoch.cast_signed(), number.cast_signed(), before.cast_signed());
     if execute(connection, &attempt, sql, values)? == 1 {
         return Ok(CommitState::Next);
     }
-    match self::lane(connection, stream, lane)? {
+    match self::lane(connection, pipeline, lane)? {
         Some(found) if found.epoch == epoch => {
             match CommitState::of(found.number, number, highest_sent).map_err(|error| error.during(&attempt))? {
                 CommitState::Landed => Ok(CommitState::Landed),
@@ -101,10 +101,10 @@ pub fn raise_number(
 }
 
 /// Fails if the lane no longer has the epoch `epoch`, because another process has claimed it.
-pub fn still_ours(connection: &Connection, stream: &PipelineId, lane: u16, epoch: u64) -> Result<()> {
-    match self::lane(connection, stream, lane)? {
+pub fn still_ours(connection: &Connection, pipeline: &PipelineId, lane: u16, epoch: u64) -> Result<()> {
+    match self::lane(connection, pipeline, lane)? {
         Some(found) if found.epoch == epoch => Ok(()),
-        _ => Err(superseded(&format!("write to lane {lane} of pipeline {stream}"))),
+        _ => Err(superseded(&format!("write to lane {lane} of pipeline {pipeline}"))),
     }
 }
 
@@ -115,21 +115,21 @@ fn superseded(attempt: &str) -> Error {
 /// Sets the position of one partition in the lane's checkpoint.
 pub fn move_to(
     connection: &Connection,
-    stream: &PipelineId,
+    pipeline: &PipelineId,
     lane: u16,
     partition: &PartitionId,
     position: &Position,
 ) -> Result<()> {
-    let sql = "insert into driftless_checkpoint (stream, lane, partition, position) values (?1, ?2, ?3, ?4) \
+    let sql = "insert into driftless_checkpoint (pipeline, lane, partition, position) values (?1, ?2, ?3, ?4) \
                on conflict do update set position = excluded.position";
-    let values = (stream.as_str(), lane, partition.as_str(), position.to_string());
+    let values = (pipeline.as_str(), lane, partition.as_str(), position.to_string());
     execute(connection, "write a checkpoint", sql, values).map(drop)
 }
 
 /// Removes one partition from the lane's checkpoint.
-pub fn forget(connection: &Connection, stream: &PipelineId, lane: u16, partition: &PartitionId) -> Result<()> {
-    let sql = "delete from driftless_checkpoint where stream = ?1 and lane = ?2 and partition = ?3";
-    execute(connection, "forget a partition", sql, params![stream.as_str(), lane, partition.as_str()]).map(drop)
+pub fn forget(connection: &Connection, pipeline: &PipelineId, lane: u16, partition: &PartitionId) -> Result<()> {
+    let sql = "delete from driftless_checkpoint where pipeline = ?1 and lane = ?2 and partition = ?3";
+    execute(connection, "forget a partition", sql, params![pipeline.as_str(), lane, partition.as_str()]).map(drop)
 }
 
 /// Runs a statement, and returns how many rows it has changed.
@@ -139,23 +139,23 @@ pub fn execute(connection: &Connection, attempt: &str, sql: &str, values: impl P
 }
 
 /// Reads the epoch and the commit number of a lane, without its checkpoint.
-fn lane(connection: &Connection, stream: &PipelineId, lane: u16) -> Result<Option<LaneRecord>> {
-    let failed = |error| fault(&format!("read the record of lane {lane} of pipeline {stream}"), error);
-    let sql = "select epoch, number from driftless_lane where stream = ?1 and lane = ?2";
-    let found = connection.prepare_cached(sql).map_err(failed)?.query_row((stream.as_str(), lane), |row| {
+fn lane(connection: &Connection, pipeline: &PipelineId, lane: u16) -> Result<Option<LaneRecord>> {
+    let failed = |error| fault(&format!("read the record of lane {lane} of pipeline {pipeline}"), error);
+    let sql = "select epoch, number from driftless_lane where pipeline = ?1 and lane = ?2";
+    let found = connection.prepare_cached(sql).map_err(failed)?.query_row((pipeline.as_str(), lane), |row| {
         let unsigned = |column| row.get::<usize, i64>(column).map(i64::cast_unsigned);
         Ok(LaneRecord { epoch: unsigned(0)?, number: unsigned(1)?, ..LaneRecord::default() })
     });
     found.optional().map_err(failed)
 }
 
-fn checkpoint(connection: &Connection, stream: &PipelineId, lane: u16) -> Result<Checkpoint> {
-    let attempt = format!("read the checkpoint of lane {lane} of pipeline {stream}");
+fn checkpoint(connection: &Connection, pipeline: &PipelineId, lane: u16) -> Result<Checkpoint> {
+    let attempt = format!("read the checkpoint of lane {lane} of pipeline {pipeline}");
     let failed = |error| fault(&attempt, error);
     let mut statement = connection
-        .prepare_cached("select partition, position from driftless_checkpoint where stream = ?1 and lane = ?2")
+        .prepare_cached("select partition, position from driftless_checkpoint where pipeline = ?1 and lane = ?2")
         .map_err(failed)?;
-    let mut rows = statement.query(params![stream.as_str(), lane]).map_err(failed)?;
+    let mut rows = statement.query(params![pipeline.as_str(), lane]).map_err(failed)?;
     let mut all = Vec::new();
     while let Some(row) = rows.next().map_err(failed)? {
         let (partition, position): (String, String) = (row.get(0).map_err(failed)?, row.get(1).map_err(failed)?);

@@ -1,5 +1,5 @@
-//! A buffer for the rows that a read transaction returns. `Reader::read` may run a transaction more than once, so the
-//! transaction fills this buffer, and the caller moves the rows into a batch afterwards.
+//! A buffer for the rows that a read transaction returns. `FileReader::read` may run a transaction more than once, so
+//! the transaction fills this buffer, and the caller moves the rows into a batch afterwards.
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Micros, Op};

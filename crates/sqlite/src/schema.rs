@@ -33,18 +33,18 @@ create index if not exists events_created on events (created);
 const OURS: &str = "
 create table if not exists driftless_pipeline (name text primary key, manifest text not null) without rowid;
 create table if not exists driftless_lane (
-    stream text not null,
+    pipeline text not null,
     lane integer not null,
     epoch integer not null,
     number integer not null,
-  primary key (stream, lane)
+  primary key (pipeline, lane)
 ) without rowid;
 create table if not exists driftless_checkpoint (
-  stream text not null,
+  pipeline text not null,
   lane integer not null,
   partition text not null,
   position text not null,
-  primary key (stream, lane, partition)
+  primary key (pipeline, lane, partition)
 ) without rowid;
 ";
 
@@ -68,11 +68,11 @@ pub fn create(connection: &Connection) -> rusqlite::Result<bool> {
     Ok(missing)
 }
 
-/// Removes our records of a stream, and our tables if no other stream has a record. Runs inside the caller's
+/// Removes our records of a pipeline, and our tables if no other pipeline has a record. Runs inside the caller's
 /// transaction.
-pub fn forget(connection: &Connection, stream: &str) -> rusqlite::Result<()> {
-    delete_lanes(connection, stream)?;
-    connection.execute("delete from driftless_pipeline where name = ?1", [stream])?;
+pub fn forget(connection: &Connection, pipeline: &str) -> rusqlite::Result<()> {
+    delete_lanes(connection, pipeline)?;
+    connection.execute("delete from driftless_pipeline where name = ?1", [pipeline])?;
     if connection.query_row("select exists (select 1 from driftless_pipeline)", [], |row| row.get(0))? {
         return Ok(());
     }
@@ -80,10 +80,10 @@ pub fn forget(connection: &Connection, stream: &str) -> rusqlite::Result<()> {
         .execute_batch("drop table driftless_checkpoint; drop table driftless_lane; drop table driftless_pipeline")
 }
 
-/// Deletes the records of all lanes of a stream.
-pub fn delete_lanes(connection: &Connection, stream: &str) -> rusqlite::Result<()> {
-    connection.execute("delete from driftless_checkpoint where stream = ?1", [stream])?;
-    connection.execute("delete from driftless_lane where stream = ?1", [stream]).map(drop)
+/// Deletes the records of all lanes of a pipeline.
+pub fn delete_lanes(connection: &Connection, pipeline: &str) -> rusqlite::Result<()> {
+    connection.execute("delete from driftless_checkpoint where pipeline = ?1", [pipeline])?;
+    connection.execute("delete from driftless_lane where pipeline = ?1", [pipeline]).map(drop)
 }
 
 pub fn has_ours(connection: &Connection) -> rusqlite::Result<bool> {

@@ -7,7 +7,7 @@
 //! owner is under way. The claim raises the lane's epoch, so later commits of the old owner fail. If the old owner is
 //! suspended within a transaction, it keeps the lock, and the claim fails after the busy timeout.
 //!
-//! This sink needs no heartbeat: while an owner has a transaction open, no other process can write, or claim the lane.
+//! This sink needs no keepalive: while an owner has a transaction open, no other process can write, or claim the lane.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
@@ -56,13 +56,13 @@ impl Sink for SqliteSink {
         Limits { changes: 16_384, bytes: 16 << 20, stage: true, in_flight: 2 }
     }
 
-    fn inspect<'a>(&'a self, stream: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
-        let (options, stream) = (Arc::clone(&self.options), stream.clone());
+    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
+        let (options, pipeline) = (Arc::clone(&self.options), pipeline.clone());
         Box::pin(blocking(move || {
             let Some(reader) = locate(&options, Role::Sink)? else { return Ok(None) };
-            reader.read("read the record of a stream", |view| {
+            reader.read("read the record of a pipeline", |view| {
                 match schema::has_ours(view.connection).map_err(|error| fault("look for driftless' tables", error))? {
-                    true => record::inspect(view.connection, &stream),
+                    true => record::inspect(view.connection, &pipeline),
                     false => Ok(None),
                 }
             })
@@ -81,7 +81,7 @@ impl Sink for SqliteSink {
     fn preflight<'a>(&'a self, claim: &'a Claim, _tables: &'a [Arc<Table>], _load: bool) -> Fut<'a, Vec<Finding>> {
         let (options, claim) = (Arc::clone(&self.options), claim.clone());
         Box::pin(blocking(move || {
-            let attempt = format!("claim pipeline {}", claim.stream);
+            let attempt = format!("claim pipeline {}", claim.pipeline);
             let Some(reader) = locate(&options, Role::Sink)? else { return Ok(Vec::new()) };
             reader.read(&attempt, |view| {
                 if schema::has_ours(view.connection).map_err(|error| fault("look for driftless' tables", error))? {
@@ -92,9 +92,9 @@ impl Sink for SqliteSink {
         }))
     }
 
-    fn forget<'a>(&'a self, stream: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
-        let (options, stream, seen) = (Arc::clone(&self.options), stream.clone(), seen.clone());
-        Box::pin(blocking(move || forget(&options, &stream, &seen)))
+    fn forget<'a>(&'a self, pipeline: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
+        let (options, pipeline, seen) = (Arc::clone(&self.options), pipeline.clone(), seen.clone());
+        Box::pin(blocking(move || forget(&options, &pipeline, &seen)))
     }
 }
 
@@ -136,23 +136,23 @@ fn control_record(connection: &Connection) -> rusqlite::Result<Option<String>> {
     connection.query_row("select record from driftless_control", [], |row| row.get(0)).optional()
 }
 
-/// Removes the record of a stream. If that was the last record, also drops driftless' own tables. `seen` is the record
-/// that the caller read earlier: fails if a process has claimed a lane since then.
-fn forget(options: &Options, stream: &PipelineId, seen: &PipelineRecord) -> Result<()> {
+/// Removes the record of a pipeline. If that was the last record, also drops driftless' own tables. `seen` is the
+/// record that the caller read earlier: fails if a process has claimed a lane since then.
+fn forget(options: &Options, pipeline: &PipelineId, seen: &PipelineRecord) -> Result<()> {
     if locate(options, Role::Sink)?.is_none() {
         return Ok(());
     }
-    let attempt = format!("forget pipeline {stream}");
+    let attempt = format!("forget pipeline {pipeline}");
     let failed = |error| fault(&attempt, error);
     let mut connection = connect(options, &attempt)?;
     let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(failed)?;
     if !schema::has_ours(&transaction).map_err(failed)? {
         return Ok(());
     }
-    if let Some(known) = record::inspect(&transaction, stream)? {
-        refuse_if_claimed(stream, seen, &known)?;
+    if let Some(known) = record::inspect(&transaction, pipeline)? {
+        refuse_if_claimed(pipeline, seen, &known)?;
     }
-    schema::forget(&transaction, stream.as_str()).map_err(failed)?;
+    schema::forget(&transaction, pipeline.as_str()).map_err(failed)?;
     transaction.commit().map_err(failed)
 }
 

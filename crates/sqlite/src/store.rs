@@ -16,7 +16,7 @@ use crate::fault::fault;
 use crate::open::{locate, locate_early};
 use crate::options::{Options, Role};
 use crate::page::{Page, bounds_of};
-use crate::reader::{Reader, View, blocking, no_table};
+use crate::reader::{FileReader, View, blocking, no_table};
 use crate::rows::{Key, Rows};
 use crate::source;
 
@@ -29,7 +29,7 @@ pub struct SqliteStore {
     options: Arc<Options>,
     role: Role,
     table: Arc<Table>,
-    reader: Option<Arc<Reader>>,
+    reader: Option<Arc<FileReader>>,
 }
 
 impl SqliteStore {
@@ -49,7 +49,7 @@ impl SqliteStore {
 
     /// Returns the reader of the file; `None` if the file of a sink is missing. Looks for the file again if it did not
     /// exist when the store was opened.
-    fn reader(&self) -> Result<Option<Arc<Reader>>> {
+    fn reader(&self) -> Result<Option<Arc<FileReader>>> {
         match &self.reader {
             Some(reader) => Ok(Some(Arc::clone(reader))),
             None => Ok(locate(&self.options, self.role)?.map(Arc::new)),
@@ -116,7 +116,7 @@ impl Store for SqliteStore {
             rows.push_to(&mut batch, index);
             // Only the last page of a range can be empty.
             let upto = if ended { Position::End } else { Position::at(batch.key(batch.len() - 1)) };
-            batch.mark(upto);
+            batch.resume_at(upto);
             Ok(batch)
         })
     }

@@ -1,4 +1,4 @@
-//! Writes the changes of one lane (a share of the stream's keys, with its own checkpoint). Each lane has a thread for
+//! Writes the changes of one lane (a share of the pipeline's keys, with its own checkpoint). Each lane has a thread for
 //! this, because calls to SQLite block.
 //!
 //! A commit is one transaction. It raises the lane's commit number, then writes the data, then the positions. It writes
@@ -64,7 +64,7 @@ impl SqliteWriter {
         let writer = WriterThread {
             file: file_id(&options.file()),
             options: Arc::clone(options),
-            stream: claim.stream.clone(),
+            pipeline: claim.pipeline.clone(),
             lane: claim.lane,
             epoch: taken.epoch,
             highest_sent: taken.number,
@@ -108,7 +108,7 @@ impl Writer for SqliteWriter {
 /// The thread's side of a lane's writer.
 struct WriterThread {
     options: Arc<Options>,
-    stream: PipelineId,
+    pipeline: PipelineId,
     lane: u16,
     epoch: u64,
     /// The highest commit number that this writer was given.
@@ -142,7 +142,7 @@ impl WriterThread {
             if !self.open {
                 self.execute("begin immediate")?;
                 self.open = true;
-                record::still_ours(self.connected()?, &self.stream, self.lane, self.epoch)?;
+                record::still_ours(self.connected()?, &self.pipeline, self.lane, self.epoch)?;
             }
             self.apply(changes)
         });
@@ -153,7 +153,7 @@ impl WriterThread {
         if let Some(broken) = self.failed_commit.filter(|&broken| broken != commit.number) {
             return Err(Error::transient(format!(
                 "cannot apply commit {} on lane {} of pipeline {}: commit {broken} has not been applied yet",
-                commit.number, self.lane, self.stream
+                commit.number, self.lane, self.pipeline
             )));
         }
         let staged = self.open;
@@ -182,18 +182,18 @@ impl WriterThread {
         }
         let connection = self.connected()?;
         let state =
-            record::raise_number(connection, &self.stream, self.lane, self.epoch, commit.number, self.highest_sent)?;
+            record::raise_number(connection, &self.pipeline, self.lane, self.epoch, commit.number, self.highest_sent)?;
         if state == CommitState::Landed {
             return self.execute("rollback");
         }
         self.apply(&commit.changes)?;
         for partition in &commit.forget {
-            record::forget(connection, &self.stream, self.lane, partition)?;
+            record::forget(connection, &self.pipeline, self.lane, partition)?;
         }
         for (partition, position) in commit.upto.iter() {
             let is_known = self.checkpoint.names(partition) && !commit.forget.contains(partition);
             if !is_known || self.checkpoint.get(partition) < position {
-                record::move_to(connection, &self.stream, self.lane, partition, position)?;
+                record::move_to(connection, &self.pipeline, self.lane, partition, position)?;
             }
         }
         let trimmed = self.trim()?;
@@ -247,7 +247,7 @@ impl WriterThread {
     }
 
     fn execute(&self, sql: &str) -> Result<()> {
-        let attempt = format!("run `{sql}` on lane {} of pipeline {}", self.lane, self.stream);
+        let attempt = format!("run `{sql}` on lane {} of pipeline {}", self.lane, self.pipeline);
         self.connected()?.execute_batch(sql).map_err(|error| fault(&attempt, error))
     }
 
@@ -300,8 +300,9 @@ fn put(connection: &Connection, key: &[u8], body: &Body<'_>, events: bool, creat
     let [modified, expires, value, revision] = [modified, expires, value, revision].map(ToSqlOutput::Borrowed);
     connection
         .prepare_cached(
-            "insert into kv (key, modified, expires, value, revision) values (?1, ?2, ?3, ?4, ?5) on conflict (key) do update \
-             set modified = excluded.modified, expires = excluded.expires, value = excluded.value, revision = excluded.revision",
+            "insert into kv (key, modified, expires, value, revision) values (?1, ?2, ?3, ?4, ?5) on conflict (key) do \
+             update set modified = excluded.modified, expires = excluded.expires, value = excluded.value, revision = \
+             excluded.revision",
         )?
         .execute(params![Key(key), modified, expires, value, revision])?;
     if events {

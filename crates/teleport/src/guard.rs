@@ -1,6 +1,6 @@
 //! The [`Guard`], which keeps a pipeline from writing over a running cluster.
 //!
-//! An auth server that runs on the destination writes its heartbeat there. But the stream also copies heartbeats from
+//! An auth server that runs on the destination writes its heartbeat there. But the pipeline also copies heartbeats from
 //! the source to the destination. So a heartbeat in the destination proves a running cluster only if it is newer than
 //! every heartbeat that the same server wrote at the source.
 //!
@@ -112,8 +112,8 @@ pub struct ClusterStore {
 
 /// What a [`ClusterGuard`] reads.
 pub struct Watched {
-    /// The stream that writes to the destination.
-    pub stream: PipelineId,
+    /// The pipeline that writes to the destination.
+    pub pipeline: PipelineId,
     /// The destination, for its promotion record.
     pub sink: SinkEndpoint,
     /// The source, opened as a destination, if it can have a promotion record.
@@ -122,16 +122,16 @@ pub struct Watched {
     pub sink_items: Option<ClusterStore>,
     /// The source's items; `None` without `sink_items`, and for a past state from a journal.
     pub source_items: Option<ClusterStore>,
-    /// The keys that the stream copies; `None` if it copies all keys.
+    /// The keys that the pipeline copies; `None` if it copies all keys.
     pub slice: Option<Slice>,
     /// How long the source may take to return its heartbeats, or its promotion record.
     pub source_timeout: Duration,
 }
 
-/// Detects a running cluster on the destination of one stream.
+/// Detects a running cluster on the destination of one pipeline.
 pub struct ClusterGuard {
     watched: Watched,
-    /// Decodes the rows that the stream copies.
+    /// Decodes the rows that the pipeline copies.
     source_codec: Arc<dyn Codec>,
     seen: Mutex<KnownHeartbeats>,
     /// The destination's key range, as the last successful check has found it.
@@ -139,18 +139,18 @@ pub struct ClusterGuard {
 }
 
 impl ClusterGuard {
-    /// Creates a guard. `source_codec` decodes the rows that the stream copies.
+    /// Creates a guard. `source_codec` decodes the rows that the pipeline copies.
     pub fn new(watched: Watched, source_codec: Arc<dyn Codec>) -> Self {
         Self { watched, source_codec, seen: Mutex::default(), range: Mutex::default() }
     }
 
-    /// Loads the source's heartbeats that earlier sessions have saved in the stream's record.
+    /// Loads the source's heartbeats that earlier sessions have saved in the pipeline's record.
     fn recall(&self, record: Option<&PipelineRecord>) {
         let mut seen = self.seen();
         let lanes = record.iter().flat_map(|record| &record.lanes);
-        for (mark, position) in lanes.flat_map(|lane| lane.checkpoint.marks()) {
+        for (entry, position) in lanes.flat_map(|lane| lane.checkpoint.entries()) {
             let until = position.boundary().and_then(|at| std::str::from_utf8(at).ok()?.parse().ok());
-            if let (CheckpointEntry::Heartbeat(server), Some(until)) = (mark, until) {
+            if let (CheckpointEntry::Heartbeat(server), Some(until)) = (entry, until) {
                 seen.learn(server, until);
             }
         }
@@ -204,12 +204,12 @@ impl ClusterGuard {
     /// Live, if it was promoted.
     pub async fn refuse_promoted(&self) -> Result<()> {
         let Some(there) = self.promotion().await? else { return Ok(()) };
-        let (stream, at) = (&self.watched.stream, there.at);
+        let (pipeline, at) = (&self.watched.pipeline, there.at);
         Err(Error::new(
             Fault::Live,
             format!(
-                "cannot write to the destination of {stream}: it was promoted at {at:.0}, so your cluster now runs on \
-                 it, and driftless writes nothing there; to copy the cluster back, use the configuration that \
+                "cannot write to the destination of {pipeline}: it was promoted at {at:.0}, so your cluster now runs \
+                 on it, and driftless writes nothing there; to copy the cluster back, use the configuration that \
                  `driftless reverse` prints"
             ),
         ))
@@ -236,14 +236,14 @@ impl ClusterGuard {
         Ok(())
     }
 
-    /// Returns whether this stream has checked the destination for a running cluster before. If so, the guard knows
-    /// which heartbeats in the destination were copied by this stream.
+    /// Returns whether this pipeline has checked the destination for a running cluster before. If so, the guard knows
+    /// which heartbeats in the destination were copied by this pipeline.
     fn has_checked(&self) -> bool {
         let seen = self.seen();
         seen.before.is_some() || !seen.source.is_empty()
     }
 
-    /// Returns whether this stream copies the heartbeats of the server that has written `heartbeat`.
+    /// Returns whether this pipeline copies the heartbeats of the server that has written `heartbeat`.
     fn copies(&self, heartbeat: &Heartbeat) -> bool {
         self.watched.slice.is_none_or(|slice| slice.holds("", &[AUTH_SERVERS, heartbeat.server.as_bytes()].concat()))
     }
@@ -260,12 +260,12 @@ impl ClusterGuard {
     }
 
     fn refusal(&self, heartbeat: &Heartbeat, now: Micros) -> Error {
-        let (stream, server) = (&self.watched.stream, name(heartbeat));
+        let (pipeline, server) = (&self.watched.pipeline, name(heartbeat));
         let (seen, until) = (time(now.min(heartbeat.until - VALID)), time(heartbeat.until));
         Error::new(
             Fault::Live,
             format!(
-                "cannot write to the destination of {stream}: auth server {server} runs on it, last seen alive at \
+                "cannot write to the destination of {pipeline}: auth server {server} runs on it, last seen alive at \
                  {seen}, so driftless writes nothing there; if your cluster now runs on the destination, remove this \
                  pipeline; if that auth server was stopped for good, start again after {until}"
             ),
@@ -273,9 +273,9 @@ impl ClusterGuard {
     }
 
     fn uncertain_error(&self, heartbeat: &Heartbeat) -> Error {
-        let (stream, server, until) = (&self.watched.stream, name(heartbeat), time(heartbeat.until));
+        let (pipeline, server, until) = (&self.watched.pipeline, name(heartbeat), time(heartbeat.until));
         Error::transient(format!(
-            "cannot write to the destination of {stream}: auth server {server} may be running there, and driftless \
+            "cannot write to the destination of {pipeline}: auth server {server} may be running there, and driftless \
              cannot tell while the source does not answer; driftless writes nothing until the source answers or the \
              server's heartbeat expires at {until}"
         ))
@@ -346,11 +346,11 @@ impl Guard for ClusterGuard {
         };
         let forget: Vec<_> = routed.iter().map(|(name, _)| name).filter(is_gone).cloned().collect();
         // Pad each time to sixteen digits, so that a later time is also a later position.
-        let marks = seen
+        let entries = seen
             .source
             .iter()
             .map(|(server, until)| (CheckpointEntry::Heartbeat(server).id(), Position::at(format!("{until:016}"))));
-        let upto: Vec<_> = marks.filter(|(name, until)| routed.get(name) < until).collect();
+        let upto: Vec<_> = entries.filter(|(name, until)| routed.get(name) < until).collect();
         (!forget.is_empty() || !upto.is_empty()).then_some((forget, upto))
     }
 }

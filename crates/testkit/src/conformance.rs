@@ -35,8 +35,8 @@ pub struct Rig {
     pub sink_store: Arc<dyn Store>,
     /// `None` if the sink cannot be promoted.
     pub control: Option<Arc<dyn ControlStore>>,
-    /// The stream's name. It must be unique where several sinks store their stream records together.
-    pub stream: PipelineId,
+    /// The pipeline's name. It must be unique where several sinks store their pipeline records together.
+    pub pipeline: PipelineId,
     /// Commits these writes as one transaction at the source, with the backend's own tools.
     pub write: Box<WriteAtOnce>,
     /// Reduces a body to what a sink of this backend can hold: some cannot keep the revision of another backend.
@@ -73,15 +73,22 @@ impl Rig {
     async fn claim(&self, lanes: u16, lane: u16, seen_epoch: Option<u64>) -> Result<(LaneRecord, Box<dyn Writer>)> {
         let scope = Scope { layout: "conformance".into(), extent: "all".into(), lanes, history: None };
         let owner = Owner("test".into());
-        let claim =
-            Claim { stream: self.stream.clone(), lane, owner, scope, seen_epoch, seen_commit: None, foreign: false };
+        let claim = Claim {
+            pipeline: self.pipeline.clone(),
+            lane,
+            owner,
+            scope,
+            seen_epoch,
+            seen_commit: None,
+            foreign: false,
+        };
         let claimed = self.sink.claim(&claim).await?;
         self.sink.prepare(&[self.table().await], false).await?;
         Ok(claimed)
     }
 
     async fn record(&self) -> PipelineRecord {
-        self.sink.inspect(&self.stream).await.unwrap().expect("the stream was claimed")
+        self.sink.inspect(&self.pipeline).await.unwrap().expect("the pipeline was claimed")
     }
 
     async fn sink_rows(&self) -> Rows {
@@ -112,8 +119,8 @@ impl Rig {
     }
 }
 
-/// A unique stream name.
-pub fn stream() -> PipelineId {
+/// A unique pipeline name.
+pub fn pipeline() -> PipelineId {
     PipelineId::new("conformance")
 }
 
@@ -219,14 +226,14 @@ async fn read_to(tail: &mut dyn Tail, from: &Checkpoint, head: &Checkpoint, mut 
 pub async fn tail_is_ordered(rig: Rig) {
     rig.put("/before", b"not in the tail");
     let pool = Pool::new(64, 1 << 10);
-    let pin = rig.source.pin().await.unwrap();
-    let mut tail = rig.tail(&pin, &pool).await;
+    let snapshot_position = rig.source.snapshot_position().await.unwrap();
+    let mut tail = rig.tail(&snapshot_position, &pool).await;
     for n in 0..40 {
         rig.put(&format!("/key/{}", n % 7), format!("value {n}").as_bytes());
     }
     rig.delete("/key/3");
     let mut seen = Rows::new();
-    for batch in follow(&rig, tail.as_mut(), &pin).await {
+    for batch in follow(&rig, tail.as_mut(), &snapshot_position).await {
         for row in batch.rows() {
             assert_ne!(row.key, b"/before", "the tail starts after the pin");
             match row.op {
@@ -244,23 +251,23 @@ pub async fn tail_is_ordered(rig: Rig) {
 
 pub async fn tail_resumes_exactly(rig: Rig) {
     let pool = Pool::new(64, 64);
-    let pin = rig.source.pin().await.unwrap();
-    let mut tail = rig.tail(&pin, &pool).await;
+    let snapshot_position = rig.source.snapshot_position().await.unwrap();
+    let mut tail = rig.tail(&snapshot_position, &pool).await;
     for n in 0..12 {
         rig.put(&format!("/key/{n:02}"), b"value");
     }
     let mut batches = vec![];
     let head = head_beside(&rig, tail.as_mut(), &mut batches).await;
-    let batches = read_to(tail.as_mut(), &pin, &head, batches).await;
+    let batches = read_to(tail.as_mut(), &snapshot_position, &head, batches).await;
     drop(tail);
     let keys = |batches: &[Batch]| -> Vec<Vec<u8>> {
         batches.iter().flat_map(|batch| batch.rows().map(|row| row.key.to_vec()).collect::<Vec<_>>()).collect()
     };
     let everything = keys(&batches);
     assert_eq!(everything.len(), 12);
-    let (mut from, mut passed) = (pin.clone(), 0);
+    let (mut from, mut passed) = (snapshot_position.clone(), 0);
     for batch in &batches {
-        let upto = batch.marks().last().map(|mark| mark.upto.clone());
+        let upto = batch.resume_points().last().map(|point| point.upto.clone());
         let Some(upto) = upto else { continue };
         from.advance(&batch.partition, &upto);
         // A mark can also just say that nothing happened up to its position.
@@ -275,8 +282,8 @@ pub async fn tail_resumes_exactly(rig: Rig) {
 
 pub async fn a_dropped_read_loses_nothing(rig: Rig) {
     let pool = Pool::new(8, 64);
-    let pin = rig.source.pin().await.unwrap();
-    let mut tail = rig.tail(&pin, &pool).await;
+    let snapshot_position = rig.source.snapshot_position().await.unwrap();
+    let mut tail = rig.tail(&snapshot_position, &pool).await;
     rig.put("/one", b"1");
     rig.put("/two", b"2");
     let mut read = vec![];
@@ -285,18 +292,18 @@ pub async fn a_dropped_read_loses_nothing(rig: Rig) {
         let looked = tokio::time::timeout(Duration::ZERO, tail.next()).await;
         read.extend(looked.into_iter().map(Result::unwrap));
     }
-    let read = read_to(tail.as_mut(), &pin, &head, read).await;
+    let read = read_to(tail.as_mut(), &snapshot_position, &head, read).await;
     let keys: Vec<_> = read.iter().flat_map(|batch| batch.rows().map(|row| row.key.to_vec())).collect();
     assert_eq!(keys, [b"/one".to_vec(), b"/two".to_vec()]);
 }
 
 pub async fn an_idle_source_reaches_its_head(rig: Rig) {
     let pool = Pool::new(8, 1 << 10);
-    let pin = rig.source.pin().await.unwrap();
+    let snapshot_position = rig.source.snapshot_position().await.unwrap();
     let head = rig.source.head().await.unwrap();
-    let mut tail = rig.tail(&pin, &pool).await;
-    let mut reached = pin.clone();
-    for batch in read_to(tail.as_mut(), &pin, &head, vec![]).await {
+    let mut tail = rig.tail(&snapshot_position, &pool).await;
+    let mut reached = snapshot_position.clone();
+    for batch in read_to(tail.as_mut(), &snapshot_position, &head, vec![]).await {
         reached.advance(&batch.partition, batch.upto());
     }
     rig.put("/key", b"value");
@@ -313,7 +320,7 @@ pub async fn an_idle_source_reaches_its_head(rig: Rig) {
 }
 
 pub async fn another_lineage_is_a_gap(rig: Rig) {
-    rig.source.pin().await.unwrap();
+    rig.source.snapshot_position().await.unwrap();
     let elsewhere: Checkpoint = [(PartitionId::new("elsewhere/1"), Position::at("5"))].into_iter().collect();
     let lost = rig.source.tail(&elsewhere, &Pool::new(4, 64)).await.map(drop).unwrap_err();
     assert_eq!(lost.fault(), Fault::PositionLost, "{lost}");
@@ -373,7 +380,7 @@ pub async fn body_roundtrips_bit_for_bit(rig: Rig) {
 }
 
 pub async fn inspect_claims_nothing(rig: Rig) {
-    assert!(rig.sink.inspect(&rig.stream).await.unwrap().is_none());
+    assert!(rig.sink.inspect(&rig.pipeline).await.unwrap().is_none());
     let (_, mut writer) = rig.claim(2, 0, None).await.unwrap();
     for n in 1..4 {
         assert_eq!(rig.record().await.lanes[0].epoch, 1);
@@ -555,7 +562,7 @@ pub async fn each_lane_has_its_own_record(rig: Rig) {
     assert_eq!(rig.sink_rows().await.len(), 2);
 }
 
-pub async fn a_staging_lane_can_heartbeat_or_cannot_be_taken_over(rig: Rig) {
+pub async fn a_staging_lane_can_keepalive_or_cannot_be_taken_over(rig: Rig) {
     if !rig.sink.limits().stage {
         return;
     }
@@ -564,36 +571,36 @@ pub async fn a_staging_lane_can_heartbeat_or_cannot_be_taken_over(rig: Rig) {
     let (taken, mut writer) = rig.claim(1, 0, None).await.unwrap();
     writer.stage(&Arc::new(changes_of(&[&a]))).await.unwrap();
     let before = rig.record().await;
-    let (rig, name) = (&rig, &rig.stream);
-    let heartbeat = |epoch| async move {
-        let heartbeat = rig.sink.heartbeat(name, 0, epoch);
-        tokio::time::timeout(PATIENCE, heartbeat).await.expect("a heartbeat must not block").unwrap();
+    let (rig, name) = (&rig, &rig.pipeline);
+    let keepalive = |epoch| async move {
+        let keepalive = rig.sink.keepalive(name, 0, epoch);
+        tokio::time::timeout(PATIENCE, keepalive).await.expect("a keepalive must not block").unwrap();
         rig.record().await
     };
     for other in [0, taken.epoch + 1] {
-        assert_eq!(heartbeat(other).await, before, "epoch {other} does not own the lane");
+        assert_eq!(keepalive(other).await, before, "epoch {other} does not own the lane");
     }
-    let after = heartbeat(taken.epoch).await;
+    let after = keepalive(taken.epoch).await;
     if after.activity() == before.activity() {
         let refused = rig.claim(1, 0, Some(taken.epoch)).await.map(drop).unwrap_err();
         assert_eq!(refused.fault(), Fault::Transient, "{refused}");
     } else {
-        assert_ne!(heartbeat(taken.epoch).await.activity(), after.activity(), "each heartbeat changes the activity");
+        assert_ne!(keepalive(taken.epoch).await.activity(), after.activity(), "each keepalive changes the activity");
     }
     writer.commit(commit(1, &[], at(1))).await.unwrap();
     assert_eq!(rig.sink_rows().await, rig.source_rows().await, "the staged changes were committed");
 }
 
-pub async fn a_heartbeat_of_an_older_epoch_changes_nothing(rig: Rig) {
+pub async fn a_keepalive_of_an_older_epoch_changes_nothing(rig: Rig) {
     let (old, _older) = rig.claim(1, 0, None).await.unwrap();
-    rig.sink.heartbeat(&rig.stream, 0, old.epoch).await.unwrap();
+    rig.sink.keepalive(&rig.pipeline, 0, old.epoch).await.unwrap();
     let before = rig.record().await.activity();
     let (new, mut writer) = rig.claim(1, 0, Some(old.epoch)).await.unwrap();
     assert_ne!(rig.record().await.activity(), before, "a claim changes the activity");
     let before = rig.record().await;
-    rig.sink.heartbeat(&rig.stream, 0, old.epoch).await.unwrap();
-    rig.sink.heartbeat(&PipelineId::new("another"), 0, new.epoch).await.unwrap();
-    rig.sink.heartbeat(&rig.stream, 7, new.epoch).await.unwrap();
+    rig.sink.keepalive(&rig.pipeline, 0, old.epoch).await.unwrap();
+    rig.sink.keepalive(&PipelineId::new("another"), 0, new.epoch).await.unwrap();
+    rig.sink.keepalive(&rig.pipeline, 7, new.epoch).await.unwrap();
     assert_eq!(rig.record().await, before);
     writer.commit(commit(1, &[], at(1))).await.unwrap();
 }
@@ -603,7 +610,7 @@ pub async fn a_takeover_is_refused_if_the_idle_lane_has_moved(rig: Rig) {
     let scope = Scope { layout: "conformance".into(), extent: "all".into(), lanes: 1, history: None };
     let (owner, seen_epoch, seen_commit) = (Owner("another".into()), Some(taken.epoch), Some(taken.number));
     let mut claim =
-        Claim { stream: rig.stream.clone(), lane: 0, owner, scope, seen_epoch, seen_commit, foreign: false };
+        Claim { pipeline: rig.pipeline.clone(), lane: 0, owner, scope, seen_epoch, seen_commit, foreign: false };
     writer.commit(commit(1, &[], at(1))).await.unwrap();
     let refused = rig.sink.claim(&claim).await.map(drop).unwrap_err();
     assert_eq!(refused.fault(), Fault::Transient, "{refused}");
@@ -657,40 +664,40 @@ pub async fn the_control_record_is_compare_and_set_and_outlives_pipelines(rig: R
         assert_eq!(control.load().await.unwrap(), seen);
     }
     drop(rig.claim(1, 0, None).await.unwrap());
-    rig.sink.forget(&rig.stream, &rig.record().await).await.unwrap();
+    rig.sink.forget(&rig.pipeline, &rig.record().await).await.unwrap();
     assert_eq!(control.load().await.unwrap(), seen);
     assert!(rig.sink_rows().await.is_empty(), "the record is not part of the data");
 }
 
-pub async fn a_forgotten_stream_leaves_its_data_and_nothing_else(rig: Rig) {
+pub async fn a_forgotten_pipeline_leaves_its_data_and_nothing_else(rig: Rig) {
     rig.put("/a", b"1");
     let a = rig.row("/a").await;
     let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
     writer.commit(commit(1, &[&a], at(1))).await.unwrap();
     let old = rig.record().await;
     let (_, mut writer) = rig.claim(1, 0, Some(1)).await.unwrap();
-    let refused = rig.sink.forget(&rig.stream, &old).await.unwrap_err();
-    assert_eq!(refused.fault(), Fault::Fenced, "another process has claimed the stream since: {refused}");
+    let refused = rig.sink.forget(&rig.pipeline, &old).await.unwrap_err();
+    assert_eq!(refused.fault(), Fault::Fenced, "another process has claimed the pipeline since: {refused}");
     writer.commit(commit(2, &[], at(2))).await.unwrap();
     drop(writer);
     let rows = rig.sink_rows().await;
     for _ in 0..2 {
         rig.sink
-            .forget(&rig.stream, &PipelineRecord { ..rig_record(&rig).await.unwrap_or(old.clone()) })
+            .forget(&rig.pipeline, &PipelineRecord { ..rig_record(&rig).await.unwrap_or(old.clone()) })
             .await
             .unwrap();
         assert_eq!(rig_record(&rig).await, None);
         assert_eq!(rig.sink_rows().await, rows);
     }
     let (record, mut writer) = rig.claim(1, 0, None).await.unwrap();
-    assert_eq!(record.checkpoint, Checkpoint::default(), "nothing of the forgotten stream returns");
+    assert_eq!(record.checkpoint, Checkpoint::default(), "nothing of the forgotten pipeline returns");
     writer.commit(commit(record.number + 1, &[], at(1))).await.unwrap();
 }
 
-pub async fn only_one_of_two_concurrent_new_streams_gets_the_sink(rig: Rig) {
+pub async fn only_one_of_two_concurrent_new_pipelines_gets_the_sink(rig: Rig) {
     for round in 0..8 {
         let claim = |name| Claim {
-            stream: PipelineId::new(format!("{}-{name}-{round}", rig.stream)),
+            pipeline: PipelineId::new(format!("{}-{name}-{round}", rig.pipeline)),
             lane: 0,
             owner: Owner("test".into()),
             scope: Scope { layout: "conformance".into(), extent: "all".into(), lanes: 1, history: None },
@@ -703,7 +710,7 @@ pub async fn only_one_of_two_concurrent_new_streams_gets_the_sink(rig: Rig) {
         let taken = [(&one, a.map(drop)), (&two, b.map(drop))];
         let (won, lost): (Vec<_>, Vec<_>) = taken.iter().partition(|(_, taken)| taken.is_ok());
         assert_eq!((won.len(), lost.len()), (1, 1), "round {round}: {taken:?}");
-        let (winner, error) = (&won[0].0.stream, lost[0].1.as_ref().unwrap_err());
+        let (winner, error) = (&won[0].0.pipeline, lost[0].1.as_ref().unwrap_err());
         assert_eq!(error.fault(), Fault::Config, "{error}");
         assert!(error.to_string().contains(&format!("pipeline {winner}")), "{error}");
         let seen = rig.sink.inspect(winner).await.unwrap().unwrap();
@@ -712,7 +719,7 @@ pub async fn only_one_of_two_concurrent_new_streams_gets_the_sink(rig: Rig) {
 }
 
 async fn rig_record(rig: &Rig) -> Option<PipelineRecord> {
-    rig.sink.inspect(&rig.stream).await.unwrap()
+    rig.sink.inspect(&rig.pipeline).await.unwrap()
 }
 
 /// Runs every contract test for the rig that `$maker` (an async function without arguments) builds.
@@ -732,12 +739,12 @@ macro_rules! conformance {
             a_late_duplicate_commit_changes_nothing, a_commit_out_of_turn_is_refused, older_epoch_is_fenced,
             a_claim_must_name_the_current_epoch, checkpoint_never_moves_back, positions_are_stored_unchanged,
             a_commit_forgets_partitions_before_it_adds_positions, each_lane_has_its_own_record,
-            a_staging_lane_can_heartbeat_or_cannot_be_taken_over,
-            a_heartbeat_of_an_older_epoch_changes_nothing,
+            a_staging_lane_can_keepalive_or_cannot_be_taken_over,
+            a_keepalive_of_an_older_epoch_changes_nothing,
             a_takeover_is_refused_if_the_idle_lane_has_moved,
             a_new_lane_count_keeps_the_rows_and_drops_the_positions,
             the_control_record_is_compare_and_set_and_outlives_pipelines,
-            a_forgotten_stream_leaves_its_data_and_nothing_else);
+            a_forgotten_pipeline_leaves_its_data_and_nothing_else);
     };
     (@each $maker:path, $($question:ident),*) => {
         $(
@@ -774,7 +781,7 @@ mod memory_keeps_the_contracts {
             source: Arc::new(world),
             sink: Arc::new(sink),
             control: None,
-            stream: stream(),
+            pipeline: pipeline(),
             write: Box::new(write),
             held: <[u8]>::to_vec,
             guard: Box::new(()),

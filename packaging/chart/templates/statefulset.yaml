@@ -58,7 +58,7 @@ spec:
           ports:
             - name: http
               containerPort: 9464
-          # Not /readyz: it answers 503 on a standby, and during the initial snapshot. Such a pod would block updates and
+          # Not /readyz: it answers 503 on a passive process, and during the initial snapshot. Such a pod would block updates and
           # drains. Alerts on `driftless_ready` say the same.
           readinessProbe:
             httpGet:

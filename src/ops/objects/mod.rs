@@ -14,7 +14,7 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use driftless_core::telemetry::names;
 use driftless_core::timing::Timing;
-use driftless_engine::status::{Shared, Walk};
+use driftless_engine::status::{StatusHandle, Walk};
 use driftless_objects::compare::{Pair, pairs};
 use driftless_objects::folder::Folder;
 use driftless_objects::layout::Layout;
@@ -38,7 +38,7 @@ pub struct ObjectRoute {
     /// The pipeline's directory for local state.
     pub local: Local,
     /// The pipeline's status.
-    pub status: Shared,
+    pub status: StatusHandle,
     copier: Arc<Copier>,
     /// The audit log files of the source and the destination. `None` if the pipeline copies other objects.
     logs: Option<tokio::sync::Mutex<Logs>>,
@@ -54,11 +54,11 @@ impl ObjectRoute {
     /// # Errors
     /// Config, if this build cannot open a side.
     pub fn open(config: &Config, pipeline: &ObjectPipeline) -> Result<Self> {
-        Self::open_with(config, pipeline, Shared::new(&pipeline.name))
+        Self::open_with(config, pipeline, StatusHandle::new(&pipeline.name))
     }
 
     /// Like [`ObjectRoute::open`], for a pipeline that reports to `status`.
-    pub fn open_with(config: &Config, pipeline: &ObjectPipeline, status: Shared) -> Result<Self> {
+    pub fn open_with(config: &Config, pipeline: &ObjectPipeline, status: StatusHandle) -> Result<Self> {
         let local = Local::new(&config.state_dir, &pipeline.name);
         let (layout, counted) = (pipeline.src.layout, (pipeline.name.clone(), status.clone()));
         let copier = Arc::new(Copier {
@@ -165,10 +165,10 @@ impl ObjectRoute {
 }
 
 /// Counts objects, or lines of a log, that have arrived in the destination.
-fn count(stream: &str, status: &Shared, changes: u64, bytes: u64) {
+fn count(id: &str, status: &StatusHandle, changes: u64, bytes: u64) {
     status.update(|status| status.changes += changes);
-    counter!(names::CHANGES, "pipeline" => stream.to_owned()).increment(changes);
-    counter!(names::BYTES, "pipeline" => stream.to_owned()).increment(bytes);
+    counter!(names::CHANGES, "pipeline" => id.to_owned()).increment(changes);
+    counter!(names::BYTES, "pipeline" => id.to_owned()).increment(bytes);
 }
 
 /// Returns a sentence that names the objects that differ, and says what to do. Returns `None` if none differ.

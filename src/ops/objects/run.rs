@@ -13,7 +13,7 @@ use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_engine::reason::Reason;
 use driftless_engine::report::{self, Gauges};
-use driftless_engine::status::{Phase, Shared};
+use driftless_engine::status::{Phase, StatusHandle};
 use driftless_objects::layout::Layout;
 use driftless_objects::pass::{Tally, pass};
 use driftless_objects::transfer::Copier;
@@ -45,7 +45,7 @@ const EMPTY_RETRIES: u32 = 3;
 /// The audit pipeline that announces new recordings to a pipeline of objects.
 pub struct Announcer {
     /// The status of the pipeline that copies the audit events.
-    pub status: Shared,
+    pub status: StatusHandle,
     /// The recordings that the audit pipeline has announced.
     pub queue: Arc<Announcements>,
 }
@@ -155,8 +155,8 @@ impl Follower<'_> {
     }
 
     /// Returns whether another process copies the audit events. Then that process also copies the recordings.
-    fn stands_by(&self) -> bool {
-        self.announcer.as_ref().is_some_and(|announcer| announcer.status.get().phase == Phase::Standby)
+    fn is_passive(&self) -> bool {
+        self.announcer.as_ref().is_some_and(|announcer| announcer.status.get().phase == Phase::Passive)
     }
 
     /// Returns the progress in copying announced recordings. Returns `None` unless an audit pipeline announces
@@ -181,7 +181,7 @@ impl Follower<'_> {
         let mut cursor = Some(self.route.local.cursor()).filter(|cursor| !cursor.is_empty());
         loop {
             let (begun, announced) = (wall_clock(), self.announced());
-            let Some(listing) = self.schedule().due(begun, announced).filter(|_| !self.stands_by()) else {
+            let Some(listing) = self.schedule().due(begun, announced).filter(|_| !self.is_passive()) else {
                 tokio::time::sleep(POLL).await;
                 continue;
             };
@@ -230,19 +230,19 @@ impl Follower<'_> {
 
     /// Reports a full listing. `warnings` has the warnings of the previous listing, which are not logged again.
     fn report_listing(&self, tally: &Tally, warnings: &mut Vec<String>) {
-        let stream = &self.route.pipeline.name;
-        counter!(names::LISTINGS, "pipeline" => stream.clone()).increment(1);
-        gauge!(names::REWRITTEN, "pipeline" => stream.clone()).set(tally.rewritten.objects as f64);
+        let id = &self.route.pipeline.name;
+        counter!(names::LISTINGS, "pipeline" => id.clone()).increment(1);
+        gauge!(names::REWRITTEN, "pipeline" => id.clone()).set(tally.rewritten.objects as f64);
         if self.route.copier.layout != Layout::AuditLog {
             let (objects, copied) = (tally.listed.objects, tally.missing.objects);
-            tracing::info!(pipeline = stream, objects, copied, "listed both sides and copied the missing objects");
+            tracing::info!(pipeline = id, objects, copied, "listed both sides and copied the missing objects");
         }
         self.route.status.update(|status| status.left_out = tally.left_out.objects);
         let known = std::mem::replace(warnings, self.route.warnings(tally));
         warnings
             .iter()
             .filter(|one| !known.contains(one))
-            .for_each(|warning| tracing::warn!(pipeline = stream, "{warning}"));
+            .for_each(|warning| tracing::warn!(pipeline = id, "{warning}"));
         self.show_problem(difference(tally));
     }
 
@@ -269,15 +269,15 @@ impl Follower<'_> {
     }
 
     async fn copy_session(&self, queue: &Announcements, check: Check) {
-        let (stream, mut tally) = (&self.route.pipeline.name, Tally::default());
+        let (id, mut tally) = (&self.route.pipeline.name, Tally::default());
         let copied = pass(&self.route.copier, &check.session, &mut tally, &|_| {}).await;
         if let Err(error) = &copied {
-            report::objects_failed(stream, error, check.failures + 1);
+            report::objects_failed(id, error, check.failures + 1);
         }
         if copied.is_err() || check.failures > 0 {
             self.route.status.update(|status| status.refusal = copied.as_ref().err().map(ToString::to_string));
         }
-        self.route.warnings(&tally).iter().for_each(|warning| tracing::warn!(pipeline = stream, "{warning}"));
+        self.route.warnings(&tally).iter().for_each(|warning| tracing::warn!(pipeline = id, "{warning}"));
         if let Some(difference) = difference(&tally) {
             self.show_problem(Some(difference));
         }
@@ -289,10 +289,10 @@ impl Follower<'_> {
     async fn report(&self) {
         let (gauges, mut saved) = (Gauges::new(&self.route.pipeline.name), None);
         loop {
-            let (announced, open, stands_by) = (self.announced(), self.open(), self.stands_by());
+            let (announced, open, is_passive) = (self.announced(), self.open(), self.is_passive());
             let (complete, usual_age) = {
                 let mut schedule = self.schedule();
-                if stands_by {
+                if is_passive {
                     schedule.force_full_listing();
                 }
                 schedule.follow(announced);
@@ -306,7 +306,7 @@ impl Follower<'_> {
                 (status.consistent, status.lag, status.lag_changes) =
                     (complete.is_some(), complete.map(late), Some(open));
                 status.phase = match status.lag {
-                    _ if stands_by => Phase::Standby,
+                    _ if is_passive => Phase::Passive,
                     None => Phase::Snapshot,
                     Some(lag) if lag.as_secs() > 0 || open > 0 => Phase::CatchingUp,
                     Some(_) => Phase::Following,

@@ -92,17 +92,17 @@ impl PastRun<'_> {
     /// # Errors
     /// When the destination cannot be written.
     pub(super) async fn mark_replica(&self, sink: &dyn Sink, owner: &Owner) -> Result<()> {
-        let stream = PipelineId::new(self.configured.name.as_str());
-        let Some(record) = sink.inspect(&stream).await?.filter(follows) else { return Ok(()) };
+        let id = PipelineId::new(self.configured.name.as_str());
+        let Some(record) = sink.inspect(&id).await?.filter(follows) else { return Ok(()) };
         if record.lanes.iter().all(|lane| lane.checkpoint.names(&CheckpointEntry::Replaced.id())) {
             return Ok(());
         }
         tracing::warn!(
-            pipeline = %stream,
+            pipeline = %id,
             "writing the journal's data over this replica; the next `run` compares the replica with its source and \
              corrects the replica"
         );
-        for claim in owner::claims(&stream, &record, owner) {
+        for claim in owner::claims(&id, &record, owner) {
             let (known, mut writer) = sink.claim(&claim).await?;
             let upto = [(CheckpointEntry::Replaced.id(), Position::End)].into_iter().collect();
             let commit = Commit { number: known.number + 1, changes: Changes::default(), forget: Vec::new(), upto };
@@ -112,7 +112,7 @@ impl PastRun<'_> {
     }
 }
 
-/// Returns whether a stream has begun to copy its source.
+/// Returns whether a pipeline has begun to copy its source.
 fn follows(record: &PipelineRecord) -> bool {
     plan::generation(&[record.frontier()]) > 0
 }

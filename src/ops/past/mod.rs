@@ -1,8 +1,8 @@
 //! The common part of `replay` and `restore`: a temporary pipeline that writes a range of the journal to the
 //! destination. At the end, the pipeline removes its record from the destination.
 //!
-//! The temporary pipeline is named `<pipeline>-replay` or `<pipeline>-restore`. When it claims its stream, it saves the
-//! range in the destination. So an interrupted run resumes with the same range, and driftless refuses a different
+//! The temporary pipeline is named `<pipeline>-replay` or `<pipeline>-restore`. When it claims its pipeline, it saves
+//! the range in the destination. So an interrupted run resumes with the same range, and driftless refuses a different
 //! request until that run finishes or `--force` abandons it. These commands never contact the configured source.
 
 mod guard;
@@ -15,7 +15,7 @@ use driftless_core::model::{Checkpoint, HistoryRange, Micros, PartitionId, Pipel
 use driftless_core::store::Store;
 use driftless_core::timing::wall_clock;
 use driftless_engine::mode::Mode;
-use driftless_engine::status::Shared;
+use driftless_engine::status::StatusHandle;
 use driftless_journal::past::{Past, RecoveryPoint, Span, Speed, find_point};
 use driftless_journal::{Cursor, Disk, Keys, Reader, list};
 use jiff::Timestamp;
@@ -35,7 +35,7 @@ pub(super) struct PastRun<'c> {
     /// `replay` or `restore`.
     pub(super) verb: &'static str,
     pub(super) log: Log,
-    pub(super) stream: PipelineId,
+    pub(super) id: PipelineId,
     /// Whether the user passed `--force`.
     pub(super) force: bool,
     /// Whether the destination may already hold data.
@@ -70,7 +70,7 @@ impl<'c> PastRun<'c> {
             )));
         }
         let may_hold_data = force || verb == "replay";
-        Ok(Self { config, configured, verb, log, stream: PipelineId::new(name), force, may_hold_data })
+        Ok(Self { config, configured, verb, log, id: PipelineId::new(name), force, may_hold_data })
     }
 
     /// Returns the name of the operation, for errors.
@@ -110,9 +110,9 @@ impl<'c> PastRun<'c> {
         }
     }
 
-    /// Makes this process the owner of the stream, until the result is dropped.
+    /// Makes this process the owner of the pipeline, until the result is dropped.
     fn own(&self) -> Result<owner::Ownership> {
-        let local = Local::new(&self.config.state_dir, self.stream.as_str());
+        let local = Local::new(&self.config.state_dir, self.id.as_str());
         owner::acquire(&local)?.ok_or_else(|| self.refusal("the command is already running on this machine"))
     }
 
@@ -123,7 +123,7 @@ impl<'c> PastRun<'c> {
     pub(super) async fn unfinished(&self, request: &str) -> Result<Option<HistoryRange>> {
         let side = self.config.open_sink(self.configured)?;
         let sink = &side.sink;
-        let Some(record) = sink.inspect(&self.stream).await? else { return Ok(None) };
+        let Some(record) = sink.inspect(&self.id).await? else { return Ok(None) };
         let (verb, attempt, filter) = (self.verb, self.attempt(), self.filter());
         let covered = record.scope.history.as_deref().map(|covers| (covers.clone(), record.scope.extent.as_str()));
         if self.force && covered.as_ref().is_none_or(|(covers, under)| covers.request != request || *under != filter) {
@@ -133,9 +133,9 @@ impl<'c> PastRun<'c> {
             // The lock shows that no process of this machine continues the unfinished run. A process of another machine
             // fails at its next commit.
             let _owned = self.own()?;
-            sink.forget(&self.stream, &record).await?;
+            sink.forget(&self.id, &record).await?;
             self.unregister().await;
-            tracing::warn!(pipeline = %self.stream, "abandoning the unfinished restore or replay at the destination");
+            tracing::warn!(pipeline = %self.id, "abandoning the unfinished restore or replay at the destination");
             return Ok(None);
         }
         let Some((covers, under)) = covered else {
@@ -168,7 +168,7 @@ impl<'c> PastRun<'c> {
 
     /// Opens a route from the journal to the destination. `past` provides the changes, and `store` provides the items
     /// of the snapshot, if any. `covers` is the range of the journal to write. The destination stores this range and
-    /// the filter as the stream's scope, so that an interrupted run can resume.
+    /// the filter as the pipeline's scope, so that an interrupted run can resume.
     ///
     /// # Errors
     /// Config, if the destination cannot be opened.
@@ -184,15 +184,15 @@ impl<'c> PastRun<'c> {
         if !route.is_cluster() {
             route.sink.limit_to_tables(tables)?;
         }
-        route.stream = self.stream.clone();
-        route.local = Local::new(&self.config.state_dir, self.stream.as_str());
+        route.id = self.id.clone();
+        route.local = Local::new(&self.config.state_dir, self.id.as_str());
         (route.scope.extent, route.scope.history) = (self.filter(), Some(Box::new(covers.clone())));
         // One lane applies all changes in their order, so each state in between is one that the source had.
         route.scope.lanes = 1;
         Ok(route)
     }
 
-    /// Runs the pipeline until the destination has the whole range, and then removes the stream's record from the
+    /// Runs the pipeline until the destination has the whole range, and then removes the pipeline's record from the
     /// destination. Returns false if told to stop before the end.
     ///
     /// # Errors
@@ -202,7 +202,7 @@ impl<'c> PastRun<'c> {
         route: Route,
         past: &Past,
         needs: u64,
-        status: Shared,
+        status: StatusHandle,
         stop: CancellationToken,
     ) -> Result<bool> {
         let ownership = self.own()?;
@@ -229,8 +229,8 @@ impl<'c> PastRun<'c> {
         let sink = Arc::clone(&pipeline.sink);
         drop(pipeline);
         if let Err(error) = result {
-            // The stream left no record, so no later run will need the journal.
-            if matches!(sink.inspect(&self.stream).await, Ok(None)) {
+            // The pipeline left no record, so no later run will need the journal.
+            if matches!(sink.inspect(&self.id).await, Ok(None)) {
                 self.unregister().await;
             }
             return Err(self.explained(error, past));
@@ -238,11 +238,11 @@ impl<'c> PastRun<'c> {
         if !past.is_done() {
             return Ok(false);
         }
-        if let Some(record) = sink.inspect(&self.stream).await? {
+        if let Some(record) = sink.inspect(&self.id).await? {
             if record.owner != *ownership.owner() {
                 return Err(Error::fenced("another process has claimed the destination").during(self.attempt()));
             }
-            sink.forget(&self.stream, &record).await?;
+            sink.forget(&self.id, &record).await?;
         }
         self.unregister().await;
         Ok(true)
@@ -263,9 +263,9 @@ impl<'c> PastRun<'c> {
         ))
     }
 
-    /// Registers the stream as a reader of the journal, so that retention keeps the segments that the stream needs.
+    /// Registers the pipeline as a reader of the journal, so that retention keeps the segments that the pipeline needs.
     async fn register(&self, needs: u64) {
-        let cursor = Cursor::new(self.stream.to_string(), needs, wall_clock());
+        let cursor = Cursor::new(self.id.to_string(), needs, wall_clock());
         let written = self.reading(move |disk, _| cursor.write(&**disk)).await;
         if let Err(error) = written {
             tracing::warn!(
@@ -276,7 +276,7 @@ impl<'c> PastRun<'c> {
     }
 
     async fn unregister(&self) {
-        let name = self.stream.to_string();
+        let name = self.id.to_string();
         if let Err(error) = self.reading(move |disk, _| Cursor::remove(&**disk, &name)).await {
             tracing::warn!(
                 %error,

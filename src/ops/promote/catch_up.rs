@@ -7,14 +7,14 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::Checkpoint;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::Limits;
-use driftless_engine::status::{Phase, Shared, Status};
+use driftless_engine::status::{Phase, Status, StatusHandle};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline};
 use crate::ops::control::{self, Request};
 use crate::ops::local::Local;
 use crate::ops::owner::{self, Ownership};
-use crate::ops::promote::{Receipt, Source, mark};
+use crate::ops::promote::{Receipt, Source, promotion};
 use crate::ops::route::Route;
 use crate::ops::run::Pipelines;
 use crate::ops::{shared, status, verify};
@@ -116,7 +116,7 @@ pub async fn catch_up(config: &Config, receipts: &mut [Receipt]) -> Result<bool>
         let frontier = status::inspect(&route).await?.map(|record| record.frontier()).unwrap_or_default();
         // Another `promote` marks the copy before it removes the record, so read them in the opposite order.
         has_everything &= matches!(goals.last(), Some(Goal::Journal(end)) if frontier.covers_open_partitions(end))
-            || mark::read(&route).await?.is_some();
+            || promotion::read(&route).await?.is_some();
     }
     if has_everything {
         return Ok(false);
@@ -153,7 +153,7 @@ pub async fn catch_up(config: &Config, receipts: &mut [Receipt]) -> Result<bool>
 async fn wait_and_verify(
     config: &Config,
     pipeline: &Pipeline,
-    status: &Shared,
+    status: &StatusHandle,
     goal: &Goal,
     receipt: &mut Receipt,
 ) -> Result<()> {
@@ -185,7 +185,7 @@ async fn wait_and_verify(
         }
     };
     if verified.left_out > 0 {
-        receipt.warnings.push(format!("the replica lacks {} items that its store cannot hold", verified.left_out));
+        receipt.warnings.push(format!("the replica lacks {} items that its backend cannot hold", verified.left_out));
     }
     if !verified.equal {
         return Err(Error::config(format!(
@@ -201,7 +201,7 @@ async fn wait_and_verify(
 }
 
 /// Waits until `goal` is reached.
-async fn wait_for_goal(local: &Local, shared: &Shared, goal: &Goal, limits: &Limits) -> Result<()> {
+async fn wait_for_goal(local: &Local, shared: &StatusHandle, goal: &Goal, limits: &Limits) -> Result<()> {
     let (mut last, mut since) = (None, Instant::now());
     let mut timeout = limits.progress;
     while since.elapsed() < timeout {
@@ -214,7 +214,7 @@ async fn wait_for_goal(local: &Local, shared: &Shared, goal: &Goal, limits: &Lim
         if goal.is_reached(&status) {
             return Ok(());
         }
-        if status.phase == Phase::Standby {
+        if status.phase == Phase::Passive {
             // A supervisor has started the stopped process again.
             drop(control::ask(local, Request::Stop, limits.answer).await);
         }

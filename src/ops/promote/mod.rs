@@ -36,7 +36,7 @@ use crate::ops::view::{State, was_consistent};
 use crate::ops::{owner, shared, status};
 
 mod catch_up;
-pub mod mark;
+pub mod promotion;
 pub mod seal;
 
 /// The warning for a copy that is complete, but may be out of date.
@@ -56,7 +56,7 @@ pub enum Source {
 /// What a promotion did, or would do. Field names are stable: scripts read them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Receipt {
-    /// Stream name.
+    /// Pipeline name.
     pub pipeline: String,
     /// Whether the destination is the live store now.
     pub promoted: bool,
@@ -95,14 +95,21 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    /// Returns the receipt of the promotion that wrote `mark`, with the name and the settings of `self`.
-    fn promoted_earlier(self, mark: &Promotion) -> Self {
-        let known = match &mark.role {
+    /// Returns the receipt of the promotion that wrote `promotion`, with the name and the settings of `self`.
+    fn promoted_earlier(self, promotion: &Promotion) -> Self {
+        let known = match &promotion.role {
             PromotedRole::Live { receipt, .. } => Self::deserialize(receipt).unwrap_or_default(),
             PromotedRole::Replica => Self::default(),
         };
         let Self { pipeline, storage, chart_values, .. } = self;
-        Self { pipeline, promoted: true, promoted_at: Some(format!("{:.0}", mark.at)), storage, chart_values, ..known }
+        Self {
+            pipeline,
+            promoted: true,
+            promoted_at: Some(format!("{:.0}", promotion.at)),
+            storage,
+            chart_values,
+            ..known
+        }
     }
 }
 
@@ -122,10 +129,10 @@ pub struct Objects {
 pub async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
     let begun = Instant::now();
     let route = Route::open(config, pipeline)?;
-    mark::control(&route)?;
+    promotion::control(&route)?;
     let mut receipt = new_receipt(config, pipeline);
-    if let Some(mark) = mark::read(&route).await? {
-        return Ok(receipt.promoted_earlier(&mark));
+    if let Some(promotion) = promotion::read(&route).await? {
+        return Ok(receipt.promoted_earlier(&promotion));
     }
     shared::folders(config, pipeline).iter().try_for_each(owner::may_acquire)?;
     let (view, head, contents, seen) =
@@ -307,7 +314,7 @@ pub fn refuse_two_copies_of_a_cluster(config: &Config) -> Result<()> {
         if let Some(twin) = one.shares.iter().find(is_twin) {
             return Err(Error::config(format!(
                 "cannot promote {}: {twin} is another replica of the same cluster, and only one replica may become the \
-                 live store; choose one with `-p`",
+                 live backend; choose one with `-p`",
                 one.name
             )));
         }

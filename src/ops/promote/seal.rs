@@ -11,7 +11,7 @@ use futures_util::future::try_join_all;
 use crate::config::{Config, Pipeline};
 use crate::ops::owner::{self, Ownership};
 use crate::ops::promote::catch_up::own;
-use crate::ops::promote::{Receipt, Source, contents, mark};
+use crate::ops::promote::{Receipt, Source, contents, promotion};
 use crate::ops::route::Route;
 use crate::ops::view::was_consistent;
 use crate::ops::{status, unchosen_readers};
@@ -29,7 +29,7 @@ struct LockedCopy<'c> {
     receipt: Receipt,
 }
 
-/// Fences every writer, writes the promotion marks, and removes the pipelines' records. `has_run` says whether the
+/// Fences every writer, writes the promotion records, and removes the pipelines' records. `has_run` says whether the
 /// copies have changed since the receipts were made. Calls `done` with each receipt.
 ///
 /// # Errors
@@ -46,8 +46,8 @@ pub async fn seal(
         let route = Route::open(config, pipeline)?;
         let ownership = own(&route.local, &route.timing.limits).await?;
         // Another `promote` may have finished since the preview. Only its receipt saw the pipeline's records.
-        let receipt = match mark::read(&route).await? {
-            Some(mark) => receipt.promoted_earlier(&mark),
+        let receipt = match promotion::read(&route).await? {
+            Some(promotion) => receipt.promoted_earlier(&promotion),
             None => receipt,
         };
         all.push(LockedCopy { pipeline, route, ownership, receipt });
@@ -66,7 +66,7 @@ pub async fn seal(
         let written = serde_json::to_value(&*receipt).map_err(|_| Error::bug("cannot write the receipt"))?;
         let role = PromotedRole::Live { pipelines: with.clone(), receipt: written };
         let (cluster, answers) = (receipt.contents.id.or(cluster), receipt.source == Source::Answers);
-        let warning = mark::set_live(route, role, cluster, answers).await?;
+        let warning = promotion::set_live(route, role, cluster, answers).await?;
         receipt.warnings.extend(warning);
         failpoint::reach("promote-marked");
     }
@@ -116,11 +116,11 @@ impl LockedCopy<'_> {
 }
 
 /// Removes the pipeline's records from the destination. Retries if another process claims the pipeline at the same
-/// time. If the destination was promoted, the other process finds the promotion mark and writes no data.
+/// time. If the destination was promoted, the other process finds the promotion record and writes no data.
 pub async fn release(route: &Route, owner: &Owner) -> Result<()> {
     while let Some(record) = fence(route, owner).await? {
         failpoint::reach("promote-releasing");
-        match route.sink.sink.forget(&route.stream, &record).await {
+        match route.sink.sink.forget(&route.id, &record).await {
             Err(error) if error.fault() == Fault::Fenced => {}
             forgotten => return forgotten,
         }
@@ -145,24 +145,24 @@ pub async fn drop_slot(config: &Config, route: &Route, is_lost: bool) -> Option<
     })
 }
 
-/// Claims every lane of a stream, so that no earlier process can commit any more. Returns the stream's record, or
+/// Claims every lane of a pipeline, so that no earlier process can commit any more. Returns the pipeline's record, or
 /// `None` if there is none.
 async fn fence(route: &Route, owner: &Owner) -> Result<Option<PipelineRecord>> {
-    let (sink, stream) = (&route.sink.sink, &route.stream);
+    let (sink, id) = (&route.sink.sink, &route.id);
     for _ in 0..TRIES {
-        let Some(record) = sink.inspect(stream).await? else { return Ok(None) };
+        let Some(record) = sink.inspect(id).await? else { return Ok(None) };
         let mut claimed = Ok(());
-        for claim in owner::claims(stream, &record, owner) {
+        for claim in owner::claims(id, &record, owner) {
             claimed = sink.claim(&claim).await.map(drop);
             if claimed.is_err() {
                 break;
             }
         }
         match claimed {
-            Ok(()) => return sink.inspect(stream).await,
+            Ok(()) => return sink.inspect(id).await,
             Err(error) if error.fault() == Fault::Fenced => tokio::time::sleep(POLL).await,
             Err(error) => return Err(error),
         }
     }
-    Err(Error::transient(format!("cannot claim {stream}: other processes keep claiming the pipeline; stop them")))
+    Err(Error::transient(format!("cannot claim {id}: other processes keep claiming the pipeline; stop them")))
 }

@@ -82,7 +82,7 @@ fn an_interrupted_table_creation_is_finished_at_the_next_start() {
     site.done("clone", &[]);
     assert_eq!(expiry(&sink.table)["AttributeName"], "Expires");
     let ours = format!("{}_driftless", sink.table);
-    assert!(!server.items(&ours).iter().any(|item| item["Stream"]["S"] == "!made"), "the table must be finished");
+    assert!(!server.items(&ours).iter().any(|item| item["Pipeline"]["S"] == "!made"), "the table must be finished");
     // From now on, driftless must not change the settings of the table.
     let off =
         json!({"TableName": sink.table, "TimeToLiveSpecification": {"Enabled": false, "AttributeName": "Expires"}});

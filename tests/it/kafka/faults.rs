@@ -271,7 +271,7 @@ fn a_capture_that_was_about_to_claim_again_does_not_undo_a_takeover() {
         assert!(taken.is_running(), "{}", rival.log());
         rival.log().matches("claimed the pipeline").count() > 1
     });
-    chain.capture.wait("the late process stands by", PATIENCE, || chain.capture.status()["state"] == "standby");
+    chain.capture.wait("the late process stands by", PATIENCE, || chain.capture.status()["state"] == "passive");
     chain.change(1);
     rival.until_caught_up(PATIENCE);
     until_applied(&chain.applier);

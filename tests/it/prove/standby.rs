@@ -24,7 +24,7 @@ fn a_standby_takes_over_within_fifteen_seconds_and_fences_the_owner() {
     let owner = first.start("run", &[]);
     first.until_caught_up(PATIENCE);
     let waiting = second.start("run", &[]);
-    second.until("the second process is standing by", PATIENCE, |status| status["state"] == "standby");
+    second.until("the second process is standing by", PATIENCE, |status| status["state"] == "passive");
     // The owner is frozen, as on a suspended or disconnected machine. It does not notice.
     owner.freeze();
     let begun = Instant::now();
@@ -96,7 +96,7 @@ impl Staging {
         let owner = first.start("run", &[]);
         first.until_caught_up(PATIENCE);
         let waiting = second.start("run", &[]);
-        let status = second.until("the second process is standing by", PATIENCE, |status| status["state"] == "standby");
+        let status = second.until("the second process is standing by", PATIENCE, |status| status["state"] == "passive");
         assert_eq!(status["consistent"], false);
         let epoch = first.status()["epoch"].as_u64().unwrap();
         let lock = RowLock::take(&sink, "/apps/foo");
@@ -133,7 +133,7 @@ fn a_process_that_stages_for_more_than_ten_seconds_stays_the_owner() {
     while Instant::now() < until {
         assert_eq!(staging.epoch_now(), staging.epoch, "the standby must not take over: {}", staging.second.log());
         assert!(staging.owner.is_running(), "{}", staging.first.log());
-        assert_eq!(staging.second.status()["state"], "standby");
+        assert_eq!(staging.second.status()["state"], "passive");
         std::thread::sleep(Duration::from_millis(200));
     }
     assert_eq!(staging.ask("select sum(number) from driftless.lane"), number, "no lane may commit in the meantime");
@@ -141,7 +141,7 @@ fn a_process_that_stages_for_more_than_ten_seconds_stays_the_owner() {
     drop(lock);
     let status = first.until_caught_up(PATIENCE);
     assert_eq!(status["epoch"].as_u64(), Some(epoch));
-    assert_eq!(second.status()["state"], "standby");
+    assert_eq!(second.status()["state"], "passive");
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
     assert!(waiting.stop(PATIENCE).success());
     assert!(owner.stop(PATIENCE).success());
@@ -153,7 +153,7 @@ fn a_process_frozen_while_staging_is_replaced_within_fifteen_seconds() {
     let staging = Staging::begin(false);
     let beating = Instant::now() + PATIENCE;
     while staging.ask("select sum(beat) from driftless.beat") == "0" {
-        assert!(Instant::now() < beating, "the owner must send a heartbeat");
+        assert!(Instant::now() < beating, "the owner must send a keepalive");
         std::thread::sleep(Duration::from_millis(50));
     }
     staging.owner.freeze();
@@ -172,7 +172,7 @@ fn a_process_frozen_while_staging_is_replaced_within_fifteen_seconds() {
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
     assert!(waiting.stop(PATIENCE).success());
     figure("3", "standby while staging", format!("took over {:.1} s after the owner was frozen", took.as_secs_f64()));
-    // The last heartbeat was up to two and a half seconds old.
+    // The last keepalive was up to two and a half seconds old.
     assert!(took > Duration::from_secs(7) && (!full() || took < Duration::from_secs(15)), "{took:?}");
 }
 

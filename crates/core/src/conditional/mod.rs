@@ -1,14 +1,14 @@
 //! The sink of every store that has small transactions with conditions.
 //!
-//! A backend implements [`Records`] and [`Lane`]: it reads the records of a stream, and changes them in one
+//! A backend implements [`Records`] and [`LaneCommits`]: it reads the records of a pipeline, and changes them in one
 //! transaction. The transaction fails if another process has changed the records in the meantime. This module decides
-//! the rest: what a claim changes, which stream may write to a [`Target`], which commit comes next, and when to try
+//! the rest: what a claim changes, which pipeline may write to a [`Target`], which commit comes next, and when to try
 //! again.
 //!
 //! Invariant: a claim reads the records, decides on a [`Takeover`], and writes it in one transaction. That transaction
 //! fails if another process has changed any of these since the read:
-//! - the record of the stream, which each claim writes;
-//! - the records of the other streams, when a stream begins;
+//! - the record of the pipeline, which each claim writes;
+//! - the records of the other pipelines, when a pipeline begins;
 //! - the lane's commit number, if the claim may take the lane only from an idle owner.
 //!
 //! After such a failure, the claim reads the records again and decides again.
@@ -19,7 +19,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use self::writer::{Answer, Lane};
+pub use self::writer::{Answer, LaneCommits};
 use crate::backoff::Backoff;
 use crate::error::{Error, Result};
 use crate::ledger::{Takeover, refuse_if_claimed, refuse_neighbours};
@@ -41,36 +41,37 @@ pub struct Target<'a> {
     pub key: &'static str,
     /// The layout of the items in this table or prefix.
     pub layout: Layout,
-    /// The name of the stream that this sink's pipeline writes.
-    pub stream: &'a str,
+    /// The name of the pipeline that this sink's pipeline writes.
+    pub pipeline: &'a str,
 }
 
-/// What a store has recorded about a stream.
-pub struct StoredStream<O> {
-    /// The stream's record, in the form that is the same for all backends.
+/// What a store has recorded about a pipeline.
+pub struct StoredPipeline<O> {
+    /// The pipeline's record, in the form that is the same for all backends.
     pub record: PipelineRecord,
 
     /// Data that only this backend needs, for example to detect a change of the record.
     pub own: O,
 }
 
-/// The other streams that write to the same table or prefix.
+/// The other pipelines that write to the same table or prefix.
 pub struct Neighbours<P> {
-    /// The name of each stream, and whether it began on data that it did not write; see [`Claim::foreign`].
-    pub streams: Vec<(String, bool)>,
-    /// A token to detect that `streams` is out of date: it changes when another stream begins. A new stream's first
-    /// claim fails if the token has changed since it was read.
+    /// The name of each pipeline, and whether it began on data that it did not write; see [`Claim::foreign`].
+    pub pipelines: Vec<(String, bool)>,
+    /// A token to detect that `pipelines` is out of date: it changes when another pipeline begins. A new pipeline's
+    /// first claim fails if the token has changed since it was read.
     pub proof: P,
 }
 
-/// The records of streams in a store, and the transactions that change them.
+/// The records of pipelines in a store, and the transactions that change them.
 pub trait Records: Send + Sync + 'static {
-    /// The backend-specific part of a stream's record. See [`StoredStream::own`].
+    /// The backend-specific part of a pipeline's record. See [`StoredPipeline::own`].
     type Own: Send + Sync;
-    /// A value that shows whether another stream has begun since the streams were listed. See [`Neighbours::proof`].
+    /// A value that shows whether another pipeline has begun since the pipelines were listed. See
+    /// [`Neighbours::proof`].
     type Proof: Send + Sync;
     /// Sends the commits of one lane.
-    type Lane: Lane;
+    type Lane: LaneCommits;
 
     /// Returns the table or prefix to which this sink writes.
     fn target(&self) -> Target<'_>;
@@ -81,39 +82,39 @@ pub trait Records: Send + Sync + 'static {
     /// Prepares the store for a claim. Creates missing tables only if `create` is set.
     fn open(&self, create: bool) -> impl Future<Output = Result<()>> + Send;
 
-    /// Reads everything that is recorded about `stream`; `None` if there is nothing.
-    fn read(&self, stream: &PipelineId) -> impl Future<Output = Result<Option<StoredStream<Self::Own>>>> + Send;
+    /// Reads everything that is recorded about `pipeline`; `None` if there is nothing.
+    fn read(&self, pipeline: &PipelineId) -> impl Future<Output = Result<Option<StoredPipeline<Self::Own>>>> + Send;
 
-    /// Finds the other streams that write to the same table or prefix as `stream`.
-    fn neighbours(&self, stream: &PipelineId) -> impl Future<Output = Result<Neighbours<Self::Proof>>> + Send;
+    /// Finds the other pipelines that write to the same table or prefix as `pipeline`.
+    fn neighbours(&self, pipeline: &PipelineId) -> impl Future<Output = Result<Neighbours<Self::Proof>>> + Send;
 
-    /// Returns whether the stream's data is gone from the store, while its checkpoint still exists.
+    /// Returns whether the pipeline's data is gone from the store, while its checkpoint still exists.
     fn is_replaced(&self, own: &Self::Own) -> bool;
 
     /// Claims a lane: applies `takeover` to the records, in one transaction. `stored` holds the records as they were
-    /// read. `proof` (see [`Neighbours::proof`]) is set only for a new stream, and only if [`Claim::foreign`] is false.
-    /// Returns the claimed lane, or `None` if another process has changed a record since it was read.
+    /// read. `proof` (see [`Neighbours::proof`]) is set only for a new pipeline, and only if [`Claim::foreign`] is
+    /// false. Returns the claimed lane, or `None` if another process has changed a record since it was read.
     fn claim(
         self: &Arc<Self>,
         claim: &Claim,
         takeover: Takeover,
-        stored: Option<StoredStream<Self::Own>>,
+        stored: Option<StoredPipeline<Self::Own>>,
         proof: Option<Self::Proof>,
     ) -> impl Future<Output = Result<Option<Claimed<Self::Lane>>>> + Send;
 
-    /// Increments the heartbeat counter of `lane`. `stored` holds the stream's records as they were read.
-    fn heartbeat(
+    /// Increments the keepalive counter of `lane`. `stored` holds the pipeline's records as they were read.
+    fn keepalive(
         &self,
-        stream: &PipelineId,
+        pipeline: &PipelineId,
         lane: u16,
-        stored: &StoredStream<Self::Own>,
+        stored: &StoredPipeline<Self::Own>,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// Deletes the records of `stream`. Returns false if another process has claimed it since `stored` was read.
+    /// Deletes the records of `pipeline`. Returns false if another process has claimed it since `stored` was read.
     fn forget(
         &self,
-        stream: &PipelineId,
-        stored: &StoredStream<Self::Own>,
+        pipeline: &PipelineId,
+        stored: &StoredPipeline<Self::Own>,
     ) -> impl Future<Output = Result<bool>> + Send;
 
     /// See [`Sink::prepare`].
@@ -124,7 +125,7 @@ pub trait Records: Send + Sync + 'static {
 }
 
 /// A lane that was just claimed.
-pub struct Claimed<L: Lane> {
+pub struct Claimed<L: LaneCommits> {
     /// The lane's record after the claim.
     pub record: LaneRecord,
     /// The lane's positions after the claim, in the backend's own form.
@@ -149,9 +150,9 @@ impl<R: Records> ConditionalSink<R> {
         &self.records
     }
 
-    /// Reads the stream's record and decides what `claim` will change. Writes nothing.
-    async fn decide(&self, claim: &Claim) -> Result<(Takeover, Option<StoredStream<R::Own>>, Option<R::Proof>)> {
-        let (stored, target) = (self.records.read(&claim.stream).await?, self.records.target());
+    /// Reads the pipeline's record and decides what `claim` will change. Writes nothing.
+    async fn decide(&self, claim: &Claim) -> Result<(Takeover, Option<StoredPipeline<R::Own>>, Option<R::Proof>)> {
+        let (stored, target) = (self.records.read(&claim.pipeline).await?, self.records.target());
         let Some(found) = &stored else {
             let takeover = Takeover::of(claim, target.name, None, false)?;
             let proof = if claim.foreign { None } else { Some(self.refuse_neighbours(claim).await?) };
@@ -168,11 +169,11 @@ impl<R: Records> ConditionalSink<R> {
         Ok((takeover, stored, None))
     }
 
-    /// Fails if another stream writes to the same table or prefix. See [`refuse_neighbours`] for the exceptions.
+    /// Fails if another pipeline writes to the same table or prefix. See [`refuse_neighbours`] for the exceptions.
     async fn refuse_neighbours(&self, claim: &Claim) -> Result<R::Proof> {
-        let found = self.records.neighbours(&claim.stream).await?;
+        let found = self.records.neighbours(&claim.pipeline).await?;
         let Target { name, noun, .. } = self.records.target();
-        refuse_neighbours(claim, &format!("{noun} {name:?}"), found.streams.iter().map(|(stream, _)| stream))?;
+        refuse_neighbours(claim, &format!("{noun} {name:?}"), found.pipelines.iter().map(|(pipeline, _)| pipeline))?;
         Ok(found.proof)
     }
 
@@ -187,16 +188,16 @@ impl<R: Records> ConditionalSink<R> {
         Ok((claimed.record.clone(), writer::start(&self.records, claim, claimed)))
     }
 
-    async fn remove(&self, stream: &PipelineId, seen: &PipelineRecord) -> Result<()> {
+    async fn remove(&self, pipeline: &PipelineId, seen: &PipelineRecord) -> Result<()> {
         let attempt = || async {
-            let Some(stored) = self.records.read(stream).await? else { return Ok(true) };
-            refuse_if_claimed(stream, seen, &stored.record)?;
-            self.records.forget(stream, &stored).await
+            let Some(stored) = self.records.read(pipeline).await? else { return Ok(true) };
+            refuse_if_claimed(pipeline, seen, &stored.record)?;
+            self.records.forget(pipeline, &stored).await
         };
         if CONFLICTS.retry(attempt, |is_gone| matches!(is_gone, Ok(false))).await? {
             return Ok(());
         }
-        Err(Error::transient(format!("cannot forget pipeline {stream}: other processes keep claiming it")))
+        Err(Error::transient(format!("cannot forget pipeline {pipeline}: other processes keep claiming it")))
     }
 }
 
@@ -205,20 +206,20 @@ impl<R: Records> Sink for ConditionalSink<R> {
         self.records.limits()
     }
 
-    fn inspect<'a>(&'a self, stream: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
+    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
         Box::pin(async {
             let target = self.records.target();
-            let Some(stored) = self.records.read(stream).await? else { return Ok(None) };
-            // If the pipeline's own stream writes to another table or prefix, its record does not belong to this
-            // destination. The record of any other stream is always returned: `restore` may have begun that stream, and
-            // `--force` must be able to remove its record.
-            if stream.as_str() == target.stream && stored.record.target != target.name {
+            let Some(stored) = self.records.read(pipeline).await? else { return Ok(None) };
+            // If the pipeline's own pipeline writes to another table or prefix, its record does not belong to this
+            // destination. The record of any other pipeline is always returned: `restore` may have begun that pipeline,
+            // and `--force` must be able to remove its record.
+            if pipeline.as_str() == target.pipeline && stored.record.target != target.name {
                 return Ok(None);
             }
             let mut record = stored.record;
             if target.layout == Layout::Raw && !record.foreign {
-                // Another stream that began with `force` may have written to the same table or prefix.
-                record.foreign = self.records.neighbours(stream).await?.streams.iter().any(|(_, forced)| *forced);
+                // Another pipeline that began with `force` may have written to the same table or prefix.
+                record.foreign = self.records.neighbours(pipeline).await?.pipelines.iter().any(|(_, forced)| *forced);
             }
             Ok(Some(record))
         })
@@ -228,12 +229,12 @@ impl<R: Records> Sink for ConditionalSink<R> {
         Box::pin(self.take(claim))
     }
 
-    fn heartbeat<'a>(&'a self, stream: &'a PipelineId, lane: u16, epoch: u64) -> Fut<'a, ()> {
+    fn keepalive<'a>(&'a self, pipeline: &'a PipelineId, lane: u16, epoch: u64) -> Fut<'a, ()> {
         Box::pin(async move {
-            let stored = self.records.read(stream).await?;
+            let stored = self.records.read(pipeline).await?;
             let is_ours = |record: &LaneRecord| record.epoch == epoch;
             match stored.filter(|stored| stored.record.lanes.get(usize::from(lane)).is_some_and(is_ours)) {
-                Some(stored) => self.records.heartbeat(stream, lane, &stored).await,
+                Some(stored) => self.records.keepalive(pipeline, lane, &stored).await,
                 None => Ok(()),
             }
         })
@@ -252,7 +253,7 @@ impl<R: Records> Sink for ConditionalSink<R> {
         })
     }
 
-    fn forget<'a>(&'a self, stream: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
-        Box::pin(self.remove(stream, seen))
+    fn forget<'a>(&'a self, pipeline: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
+        Box::pin(self.remove(pipeline, seen))
     }
 }

@@ -40,7 +40,7 @@ pub enum Answer {
 }
 
 /// Sends the commits of one lane, under the epoch of one claim.
-pub trait Lane: Send + Sync + 'static {
+pub trait LaneCommits: Send + Sync + 'static {
     /// The positions of the lane after a commit, and how the commit stores them.
     type Positions: Send + Sync + 'static;
 
@@ -59,18 +59,18 @@ pub trait Lane: Send + Sync + 'static {
 type Outcome = watch::Receiver<Option<bool>>;
 
 struct ConditionalWriter<R: Records> {
-    shared: Arc<Shared<R>>,
+    shared: Arc<CommitContext<R>>,
     /// The last commits: the number of each, and the positions after it.
-    after: VecDeque<(u64, Arc<<R::Lane as Lane>::Positions>)>,
+    after: VecDeque<(u64, Arc<<R::Lane as LaneCommits>::Positions>)>,
     /// The number and the outcome of the commit that was sent last.
     last: Option<(u64, Outcome)>,
 }
 
 /// The state that all commit tasks of one lane share.
-struct Shared<R: Records> {
+struct CommitContext<R: Records> {
     records: Arc<R>,
     lane: R::Lane,
-    stream: PipelineId,
+    pipeline: PipelineId,
     /// The number of the lane.
     number: u16,
     /// The highest commit number that the engine has passed to this writer.
@@ -80,15 +80,16 @@ struct Shared<R: Records> {
 /// Returns the writer of a lane that was just claimed.
 pub(super) fn start<R: Records>(records: &Arc<R>, claim: &Claim, claimed: Claimed<R::Lane>) -> Box<dyn Writer> {
     let Claimed { record, positions, lane } = claimed;
-    let (stream, highest_commit) = (claim.stream.clone(), AtomicU64::new(record.number));
-    let shared = Arc::new(Shared { records: Arc::clone(records), lane, stream, number: claim.lane, highest_commit });
+    let (pipeline, highest_commit) = (claim.pipeline.clone(), AtomicU64::new(record.number));
+    let shared =
+        Arc::new(CommitContext { records: Arc::clone(records), lane, pipeline, number: claim.lane, highest_commit });
     Box::new(ConditionalWriter { shared, after: [(record.number, Arc::new(positions))].into(), last: None })
 }
 
 impl<R: Records> ConditionalWriter<R> {
     /// Computes the lane's positions after `commit`, starting from the positions of the previous commit. Returns `None`
     /// if the writer does not have the previous commit's positions. In that case `commit` is out of order.
-    fn positions(&mut self, commit: &Commit) -> Option<Arc<<R::Lane as Lane>::Positions>> {
+    fn positions(&mut self, commit: &Commit) -> Option<Arc<<R::Lane as LaneCommits>::Positions>> {
         let at = self.after.iter().position(|(number, _)| number + 1 == commit.number)?;
         self.after.truncate(at + 1);
         let (_, before) = self.after.back()?;
@@ -120,8 +121,8 @@ impl<R: Records> Writer for ConditionalWriter<R> {
         task.spawn(async move {
             let result = shared.send_until_done(&commit, positions.as_deref(), before).await;
             report.send_replace(Some(result.is_ok()));
-            let (number, lane, stream) = (commit.number, shared.number, &shared.stream);
-            result.map_err(|error| error.during(format!("apply commit {number} on lane {lane} of pipeline {stream}")))
+            let (number, lane, pipeline) = (commit.number, shared.number, &shared.pipeline);
+            result.map_err(|error| error.during(format!("apply commit {number} on lane {lane} of pipeline {pipeline}")))
         });
         Box::pin(async move {
             let ended = || Err(Error::transient("cannot send a commit: its task ended without a result"));
@@ -130,13 +131,13 @@ impl<R: Records> Writer for ConditionalWriter<R> {
     }
 }
 
-impl<R: Records> Shared<R> {
+impl<R: Records> CommitContext<R> {
     /// Sends a commit until it is applied or fails. `positions` are the lane's positions after the commit. If they are
     /// `None`, sends nothing and only reads the lane's state. `before` reports the previous commit's outcome.
     async fn send_until_done(
         &self,
         commit: &Commit,
-        positions: Option<&<R::Lane as Lane>::Positions>,
+        positions: Option<&<R::Lane as LaneCommits>::Positions>,
         mut before: Option<Outcome>,
     ) -> Result<()> {
         loop {
@@ -147,8 +148,8 @@ impl<R: Records> Shared<R> {
             let number = match answer {
                 Answer::Applied => return Ok(()),
                 Answer::At(number) => number,
-                // The stream's record is gone, too. The next claim finds out why.
-                Answer::Gone if self.records.read(&self.stream).await?.is_none() => {
+                // The pipeline's record is gone, too. The next claim finds out why.
+                Answer::Gone if self.records.read(&self.pipeline).await?.is_none() => {
                     return Err(Error::new(Fault::StageLost, "the destination has lost the record of the pipeline"));
                 }
                 Answer::Gone | Answer::Superseded => return Err(Error::fenced("another process has claimed the lane")),

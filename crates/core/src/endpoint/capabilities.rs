@@ -44,7 +44,7 @@ pub trait Inspect: Send + Sync {
 pub trait Slot: Send + Sync {
     /// Returns the name of a running stream that copies into this source, from the store whose [`Inspect::identity`] is
     /// `place`.
-    fn inbound_stream<'a>(&'a self, place: &'a str) -> Fut<'a, Option<String>>;
+    fn inbound_pipeline<'a>(&'a self, place: &'a str) -> Fut<'a, Option<String>>;
 
     /// Undoes what would harm the source while no process watches it. For example, a published table that has lost its
     /// key cannot be updated.

@@ -33,7 +33,7 @@ macro_rules! fail {
 impl Source for Lost {
     fail! {
         head() -> Checkpoint;
-        pin() -> Checkpoint;
+        snapshot_position() -> Checkpoint;
         kept() -> Option<Checkpoint>;
         tail(&'a Checkpoint, &'a Pool) -> Box<dyn Tail>;
     }

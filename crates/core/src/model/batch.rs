@@ -4,15 +4,15 @@
 //! change. A dropped batch returns its buffers to its [`Recycler`], the pool that it came from. This creates the
 //! backpressure: to read further, a source needs an empty batch.
 //!
-//! **Positions.** The *marks* of a batch are the positions from which the source can resume: the ends of its
-//! transactions. A change between two marks gets its position in one of three ways:
+//! **Positions.** The *resume points* of a batch are the positions from which the source can resume: the ends of its
+//! transactions. A change between two resume points gets its position in one of three ways:
 //!
-//! - [`Steps::Ordinal`]: the previous mark, plus the number of changes since that mark.
+//! - [`Steps::Ordinal`]: the previous mark, plus the number of changes since that resume point.
 //! - [`Steps::Key`]: the change's own key. For scans, where a count would not work: a second scan may find other rows.
 //! - [`Steps::Cursor`]: an encoding of the key that sorts in scan order. For scans that are not in bytewise key order.
 //!
-//! Changes after the last mark belong to a source transaction that is still open. A sink may stage them, but must not
-//! commit them as if they were complete.
+//! Changes after the last resume point belong to a source transaction that is still open. A sink may stage them, but
+//! must not commit them as if they were complete.
 
 mod edit;
 
@@ -121,17 +121,17 @@ pub struct Row<'a> {
 
 /// A position in a batch from which the source can resume.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mark {
+pub struct ResumePoint {
     /// How many changes of the batch are at or before this position.
     pub changes: usize,
     /// The position from which the source can resume.
     pub upto: Position,
 }
 
-/// How to find the position of a change between two marks.
+/// How to find the position of a change between two resume points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Steps {
-    /// The last mark before the change, plus the number of changes since then.
+    /// The last resume point before the change, plus the number of changes since then.
     #[default]
     Ordinal,
     /// The key of the change. For scans in key order.
@@ -146,9 +146,10 @@ pub enum Steps {
 pub struct Buffers {
     arena: Vec<u8>,
     changes: Vec<Change>,
-    marks: Vec<Mark>,
-    /// If no change has come since the last mark, [`Batch::mark`] moves that mark forward instead of adding a new mark.
-    /// For each moved mark, this list keeps the index and the original position, where a transaction ended.
+    points: Vec<ResumePoint>,
+    /// If no change has come since the last resume point, [`Batch::resume_at`] moves that resume point forward instead
+    /// of adding a new mark. For each moved mark, this list keeps the index and the original position, where a
+    /// transaction ended.
     ends: Vec<(usize, Position)>,
     tables: Vec<Arc<Table>>,
 }
@@ -191,7 +192,7 @@ impl Batch {
     pub fn with_buffers(mut buffers: Buffers, recycler: Option<Arc<dyn Recycler>>) -> Self {
         buffers.arena.clear();
         buffers.changes.clear();
-        buffers.marks.clear();
+        buffers.points.clear();
         buffers.ends.clear();
         buffers.tables.clear();
         let (partition, steps, base) = Default::default();
@@ -200,13 +201,13 @@ impl Batch {
 
     /// Copies `other` into this empty batch, which keeps its own buffers.
     pub fn copy_from(&mut self, other: &Self) {
-        assert!(self.is_empty() && self.buffers.marks.is_empty(), "a batch must be empty when `copy_from` is called");
+        assert!(self.is_empty() && self.buffers.points.is_empty(), "a batch must be empty when `copy_from` is called");
         self.partition = other.partition.clone();
         self.steps = other.steps;
         self.base = other.base.clone();
         self.buffers.arena.extend_from_slice(&other.buffers.arena);
         self.buffers.changes.extend_from_slice(&other.buffers.changes);
-        self.buffers.marks.extend_from_slice(&other.buffers.marks);
+        self.buffers.points.extend_from_slice(&other.buffers.points);
         self.buffers.ends.extend_from_slice(&other.buffers.ends);
         self.buffers.tables.extend_from_slice(&other.buffers.tables);
     }
@@ -214,7 +215,7 @@ impl Batch {
     /// Sets the partition, the position `base` at which the batch begins, and how to find positions between marks. Must
     /// come before the first change.
     pub fn begin(&mut self, partition: &PartitionId, base: Position, steps: Steps) {
-        assert!(self.is_empty() && self.buffers.marks.is_empty(), "a batch must be empty when `begin` is called");
+        assert!(self.is_empty() && self.buffers.points.is_empty(), "a batch must be empty when `begin` is called");
         assert!(base != Position::End, "a batch must not begin at the end of a partition");
         self.partition = partition.clone();
         self.base = base;
@@ -272,38 +273,43 @@ impl Batch {
     }
 
     /// Marks a position from which the source can resume: every change so far is at or before `upto`.
-    pub fn mark(&mut self, upto: Position) {
-        assert!(upto >= *self.upto(), "a mark must not be before the previous one: {upto} after {}", self.upto());
-        let (changes, index) = (self.len(), self.buffers.marks.len());
-        match self.buffers.marks.last_mut() {
+    pub fn resume_at(&mut self, upto: Position) {
+        assert!(
+            upto >= *self.upto(),
+            "a resume point must not be before the previous one: {upto} after {}",
+            self.upto()
+        );
+        let (changes, index) = (self.len(), self.buffers.points.len());
+        match self.buffers.points.last_mut() {
             Some(last) if last.changes == changes => {
                 let before = std::mem::replace(&mut last.upto, upto);
                 if self.buffers.ends.last().is_none_or(|(moved, _)| moved + 1 != index) {
                     self.buffers.ends.push((index - 1, before));
                 }
             }
-            _ => self.buffers.marks.push(Mark { changes, upto }),
+            _ => self.buffers.points.push(ResumePoint { changes, upto }),
         }
     }
 
-    /// Returns the end of the last source transaction up to the mark with the index `mark` in [`Batch::marks`]. Usually
-    /// that is the mark's own position. It is earlier if an idle source has moved the mark forward.
-    pub fn end_before(&self, mark: usize) -> &Position {
+    /// Returns the end of the last source transaction up to the resume point with the index `point` in
+    /// [`Batch::resume_points`]. Usually that is the resume point's own position. It is earlier if an idle source has
+    /// moved the resume point forward.
+    pub fn end_before(&self, point: usize) -> &Position {
         let ends = &self.buffers.ends;
-        let moved = ends.binary_search_by_key(&mark, |(moved, _)| *moved);
-        moved.map_or(&self.buffers.marks[mark].upto, |at| &ends[at].1)
+        let moved = ends.binary_search_by_key(&point, |(moved, _)| *moved);
+        moved.map_or(&self.buffers.points[point].upto, |at| &ends[at].1)
     }
 
     /// Replaces the transaction boundary `old` by the later boundary `new`, in the batch's start position and in its
-    /// marks. The source must have committed no change between the two. `new` must be before the next mark.
+    /// marks. The source must have committed no change between the two. `new` must be before the next resume point.
     pub fn recount(&mut self, old: &Position, new: &Position) {
         if self.base.boundary() == old.boundary()
             && let Position::At { at, .. } = new
         {
             self.base = Position::At { at: Arc::clone(at), ordinal: self.base.ordinal() };
         }
-        for mark in self.buffers.marks.iter_mut().filter(|mark| mark.upto == *old) {
-            mark.upto.clone_from(new);
+        for point in self.buffers.points.iter_mut().filter(|point| point.upto == *old) {
+            point.upto.clone_from(new);
         }
     }
 
@@ -327,19 +333,21 @@ impl Batch {
         &self.base
     }
 
-    /// Returns the position of the batch's last mark, or the position at which the batch begins if it has no mark.
+    /// Returns the position of the batch's last resume point, or the position at which the batch begins if it has no
+    /// resume point.
     pub fn upto(&self) -> &Position {
-        self.buffers.marks.last().map_or(&self.base, |mark| &mark.upto)
+        self.buffers.points.last().map_or(&self.base, |point| &point.upto)
     }
 
     /// Returns the positions from which the source can resume, in order.
-    pub fn marks(&self) -> &[Mark] {
-        &self.buffers.marks
+    pub fn resume_points(&self) -> &[ResumePoint] {
+        &self.buffers.points
     }
 
-    /// Returns how many changes are at or before the last mark. Those after it belong to an open source transaction.
+    /// Returns how many changes are at or before the last resume point. Those after it belong to an open source
+    /// transaction.
     pub fn closed(&self) -> usize {
-        self.buffers.marks.last().map_or(0, |mark| mark.changes)
+        self.buffers.points.last().map_or(0, |point| point.changes)
     }
 
     /// Returns whether the batch ends within a source transaction.
@@ -378,15 +386,16 @@ impl Batch {
     }
 
     /// Returns the position right after the change at `index`. With [`Steps::Ordinal`] that is always the previous mark
-    /// plus a count of changes. Even the last change of a transaction does not get the position of the next mark.
+    /// plus a count of changes. Even the last change of a transaction does not get the position of the next resume
+    /// point.
     pub fn position(&self, index: usize) -> Position {
         match self.steps {
             Steps::Key => Position::at(self.row(index).key),
             Steps::Cursor => Position::at(self.buffers.changes[index].from.of(&self.buffers.arena)),
             Steps::Ordinal => {
-                let before = self.buffers.marks.partition_point(|mark| mark.changes <= index);
-                let (boundary, start) = match before.checked_sub(1).map(|i| &self.buffers.marks[i]) {
-                    Some(mark) => (&mark.upto, mark.changes),
+                let before = self.buffers.points.partition_point(|point| point.changes <= index);
+                let (boundary, start) = match before.checked_sub(1).map(|i| &self.buffers.points[i]) {
+                    Some(point) => (&point.upto, point.changes),
                     None => (&self.base, 0),
                 };
                 boundary.plus((index - start) as u64 + 1)
@@ -422,7 +431,7 @@ mod tests {
         for key in ["a", "b", "c", "d"] {
             batch.push(Op::Put, false, table, key.as_bytes(), b"", 0);
             if key == "b" {
-                batch.mark(Position::at("20"));
+                batch.resume_at(Position::at("20"));
             }
         }
         let positions: Vec<_> = (0..4).map(|i| batch.position(i).to_string()).collect();

@@ -78,7 +78,7 @@ impl Checkpoint {
     }
 
     /// Returns the entries that the engine has added to this checkpoint, with their positions.
-    pub fn marks(&self) -> impl Iterator<Item = (CheckpointEntry<'_>, &Position)> {
+    pub fn entries(&self) -> impl Iterator<Item = (CheckpointEntry<'_>, &Position)> {
         self.0.iter().filter_map(|(partition, position)| Some((CheckpointEntry::of(partition)?, position)))
     }
 

@@ -1,4 +1,4 @@
-//! The ownership of a stream, as a sink records it. A stream is divided into lanes by a hash of the key.
+//! The ownership of a pipeline, as a sink records it. A pipeline is divided into lanes by a hash of the key.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,12 +9,12 @@ use super::document;
 use crate::error::Result;
 use crate::model::Checkpoint;
 
-/// Name of a stream. The sink stores the checkpoints of a pipeline under this name.
+/// Name of a pipeline. The sink stores the checkpoints of a pipeline under this name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PipelineId(Arc<str>);
 
 impl PipelineId {
-    /// Creates the name of a stream.
+    /// Creates the name of a pipeline.
     pub fn new(name: impl Into<Arc<str>>) -> Self {
         Self(name.into())
     }
@@ -31,12 +31,13 @@ impl fmt::Display for PipelineId {
     }
 }
 
-/// The id of a stream's owner. A process stores its id in `state_dir`, guarded by a file lock. After a restart the same
-/// owner may claim the stream at once. Any other owner waits until the stream's record has not changed for ten seconds.
+/// The id of a pipeline's owner. A process stores its id in `state_dir`, guarded by a file lock. After a restart the
+/// same owner may claim the pipeline at once. Any other owner waits until the pipeline's record has not changed for ten
+/// seconds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner(pub String);
 
-/// Settings that belong to the stream, not to the process that runs it (invariant 3 in `ARCHITECTURE.md`).
+/// Settings that belong to the pipeline, not to the process that runs it (invariant 3 in `ARCHITECTURE.md`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scope {
     /// Backends, layouts and prefixes. The sink refuses a claim with another value.
@@ -69,16 +70,16 @@ pub struct HistoryRange {
     pub later: bool,
 }
 
-/// A request for one lane of a stream. The owner of all lanes owns the stream.
+/// A request for one lane of a pipeline. The owner of all lanes owns the pipeline.
 #[derive(Clone, Debug)]
 pub struct Claim {
-    /// The stream to claim.
-    pub stream: PipelineId,
+    /// The pipeline to claim.
+    pub pipeline: PipelineId,
     /// Number of the lane to claim, from 0.
     pub lane: u16,
     /// The new owner.
     pub owner: Owner,
-    /// What the stream covers.
+    /// What the pipeline covers.
     pub scope: Scope,
     /// The lane's epoch as `Sink::inspect` returned it, or `None` if there was no record. If the epoch has changed
     /// since, the claim fails with [`crate::error::Fault::Fenced`].
@@ -86,15 +87,15 @@ pub struct Claim {
     /// The number of the lane's last commit, as `Sink::inspect` returned it. If this is set and the lane has a newer
     /// commit, the claim fails with [`crate::error::Fault::Transient`]. So the claim replaces only an idle owner.
     pub seen_commit: Option<u64>,
-    /// Whether the destination held data that this stream did not write (`force: true`). If so, keys that are not in
+    /// Whether the destination held data that this pipeline did not write (`force: true`). If so, keys that are not in
     /// the source may belong to another program. After one claim has set this flag, it stays set in the sink's record.
     pub foreign: bool,
 }
 
 impl fmt::Display for Claim {
-    /// Writes a phrase such as "claim lane 0 of stream a", which follows "cannot" in error messages.
+    /// Writes a phrase such as "claim lane 0 of pipeline a", which follows "cannot" in error messages.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "claim lane {} of pipeline {}", self.lane, self.stream)
+        write!(f, "claim lane {} of pipeline {}", self.lane, self.pipeline)
     }
 }
 
@@ -105,13 +106,13 @@ pub struct LaneRecord {
     pub epoch: u64,
     /// Number of the last applied commit. A claim does not reset it.
     pub number: u64,
-    /// Heartbeat counter. It advances while the owner works but commits nothing, and restarts with each epoch.
-    pub heartbeat: u64,
+    /// Keepalive counter. It advances while the owner works but commits nothing, and restarts with each epoch.
+    pub keepalive: u64,
     /// The lane's progress: everything at or before this checkpoint is durable in the sink.
     pub checkpoint: Checkpoint,
 }
 
-/// The counters of all lanes of a stream; see [`PipelineRecord::activity`].
+/// The counters of all lanes of a pipeline; see [`PipelineRecord::activity`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Activity(Vec<[u64; 3]>);
 
@@ -183,9 +184,9 @@ impl PipelineRecord {
         self.lanes.iter().map(|lane| lane.checkpoint.clone()).collect()
     }
 
-    /// Returns a value that changes with each claim, commit and heartbeat of any lane. If it stays the same, the stream
-    /// has no active owner.
+    /// Returns a value that changes with each claim, commit and keepalive of any lane. If it stays the same, the
+    /// pipeline has no active owner.
     pub fn activity(&self) -> Activity {
-        Activity(self.lanes.iter().map(|lane| [lane.epoch, lane.number, lane.heartbeat]).collect())
+        Activity(self.lanes.iter().map(|lane| [lane.epoch, lane.number, lane.keepalive]).collect())
     }
 }

@@ -29,13 +29,13 @@ impl Slice {
     }
 
     /// Returns the name of this slice's stream: `<pipeline>@<index>`. A pipeline's own name never contains `@`.
-    pub fn stream(self, pipeline: &str) -> String {
+    pub fn name(self, pipeline: &str) -> String {
         format!("{pipeline}@{}", self.index)
     }
 
-    /// Returns the name of the pipeline to which `stream` belongs: the part before any `@`.
-    pub fn pipeline(stream: &str) -> &str {
-        stream.split_once('@').map_or(stream, |(pipeline, _)| pipeline)
+    /// Returns the name of the pipeline to which `name` belongs: the part before any `@`.
+    pub fn pipeline(name: &str) -> &str {
+        name.split_once('@').map_or(name, |(pipeline, _)| pipeline)
     }
 
     /// Returns whether both streams are slices of one pipeline.

@@ -1,7 +1,7 @@
 //! Shows what this process waits for.
 //!
 //! Code that may wait long registers its wait here. After ten seconds the wait appears in the log and in the status of
-//! its stream. This file neither ends nor prolongs a wait.
+//! its pipeline. This file neither ends nor prolongs a wait.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,21 +16,21 @@ const LOG_AFTER: Duration = Duration::from_secs(10);
 const LATE_INTERVAL: Duration = Duration::from_secs(60);
 
 tokio::task_local! {
-    /// The stream that the current task works for.
-    static STREAM: Arc<str>;
+    /// The pipeline that the current task works for.
+    static PIPELINE: Arc<str>;
 }
 
 static WAITS: Mutex<Waits> = Mutex::new(Waits { next: 0, open: BTreeMap::new() });
 
 struct Waits {
     next: u64,
-    /// The waits in progress, by number. The waits of one stream are nested like calls, so the newest wait is what
+    /// The waits in progress, by number. The waits of one pipeline are nested like calls, so the newest wait is what
     /// blocks the older waits.
     open: BTreeMap<u64, Wait>,
 }
 
 struct Wait {
-    stream: Option<Arc<str>>,
+    pipeline: Option<Arc<str>>,
     what: Cow<'static, str>,
     since: Instant,
     /// How long the wait had lasted when it was last logged.
@@ -61,8 +61,8 @@ impl Waiting {
     }
 
     fn begin(what: Cow<'static, str>, caller_logs: bool, since: Instant) -> Self {
-        let stream = STREAM.try_with(Arc::clone).ok();
-        let wait = Wait { stream, what, since, logged: None, caller_logs };
+        let pipeline = PIPELINE.try_with(Arc::clone).ok();
+        let wait = Wait { pipeline, what, since, logged: None, caller_logs };
         let mut waits = lock();
         waits.next += 1;
         let number = waits.next;
@@ -81,9 +81,9 @@ impl Waiting {
 impl Drop for Waiting {
     fn drop(&mut self) {
         let ended = lock().open.remove(&self.0);
-        if let Some(Wait { stream, what, since, logged: Some(_), .. }) = ended {
-            let (stream, seconds) = (stream.unwrap_or_default(), since.elapsed().as_secs());
-            tracing::info!(pipeline = &*stream, seconds, "no longer waiting for {what}");
+        if let Some(Wait { pipeline, what, since, logged: Some(_), .. }) = ended {
+            let (pipeline, seconds) = (pipeline.unwrap_or_default(), since.elapsed().as_secs());
+            tracing::info!(pipeline = &*pipeline, seconds, "no longer waiting for {what}");
         }
     }
 }
@@ -94,16 +94,16 @@ pub async fn waiting<T>(what: impl Into<Cow<'static, str>>, work: impl Future<Ou
     work.await
 }
 
-/// Runs `work` on behalf of a stream, whose status then shows what `work` waits for.
-pub async fn of_pipeline<T>(stream: Arc<str>, work: impl Future<Output = T>) -> T {
-    STREAM.scope(stream, work).await
+/// Runs `work` on behalf of a pipeline, whose status then shows what `work` waits for.
+pub async fn of_pipeline<T>(pipeline: Arc<str>, work: impl Future<Output = T>) -> T {
+    PIPELINE.scope(pipeline, work).await
 }
 
-/// Returns what a stream waits for, in one sentence, if the wait has lasted longer than ten seconds.
-pub fn long(stream: &str) -> Option<String> {
+/// Returns what a pipeline waits for, in one sentence, if the wait has lasted longer than ten seconds.
+pub fn long(pipeline: &str) -> Option<String> {
     let now = Instant::now();
     let waits = lock();
-    let (_, wait) = newest_long_waits(&waits.open, now).into_iter().find(|(of, _)| of.as_deref() == Some(stream))?;
+    let (_, wait) = newest_long_waits(&waits.open, now).into_iter().find(|(of, _)| of.as_deref() == Some(pipeline))?;
     let wait = waits.open.get(&wait)?;
     Some(format!("waiting for {} ({} s so far)", wait.what, now.saturating_duration_since(wait.since).as_secs()))
 }
@@ -118,22 +118,22 @@ pub async fn log_long_waits() {
 
 fn log_due_waits(now: Instant) {
     let mut waits = lock();
-    for (stream, number) in newest_long_waits(&waits.open, now) {
+    for (pipeline, number) in newest_long_waits(&waits.open, now) {
         let Some(wait) = waits.open.get_mut(&number) else { continue };
         let lasted = now.saturating_duration_since(wait.since);
         if wait.caller_logs || !is_due(lasted, wait.logged) {
             continue;
         }
         wait.logged = Some(lasted);
-        let (stream, seconds) = (stream.unwrap_or_default(), lasted.as_secs());
-        tracing::warn!(pipeline = &*stream, seconds, "still waiting for {}", wait.what);
+        let (pipeline, seconds) = (pipeline.unwrap_or_default(), lasted.as_secs());
+        tracing::warn!(pipeline = &*pipeline, seconds, "still waiting for {}", wait.what);
     }
 }
 
-/// Returns, for each stream, the number of its newest wait that has lasted at least [`LOG_AFTER`].
+/// Returns, for each pipeline, the number of its newest wait that has lasted at least [`LOG_AFTER`].
 fn newest_long_waits(open: &BTreeMap<u64, Wait>, now: Instant) -> BTreeMap<Option<Arc<str>>, u64> {
     let long = open.iter().filter(|(_, wait)| now.saturating_duration_since(wait.since) >= LOG_AFTER);
-    long.map(|(number, wait)| (wait.stream.clone(), *number)).collect()
+    long.map(|(number, wait)| (wait.pipeline.clone(), *number)).collect()
 }
 
 fn is_due(lasted: Duration, logged: Option<Duration>) -> bool {
@@ -165,19 +165,19 @@ mod tests {
 
     #[tokio::test]
     async fn status_names_the_innermost_long_wait() {
-        let stream: Arc<str> = "waits-of-a-test".into();
+        let pipeline: Arc<str> = "waits-of-a-test".into();
         let (outer, inner) =
-            of_pipeline(Arc::clone(&stream), async { (Waiting::on("the source"), Waiting::on("its lock")) }).await;
-        assert_eq!(long(&stream), None, "no wait is long yet");
+            of_pipeline(Arc::clone(&pipeline), async { (Waiting::on("the source"), Waiting::on("its lock")) }).await;
+        assert_eq!(long(&pipeline), None, "no wait is long yet");
         for wait in [&outer, &inner] {
             lock().open.get_mut(&wait.0).unwrap().since -= Duration::from_secs(34);
         }
-        assert_eq!(long(&stream).as_deref(), Some("waiting for its lock (34 s so far)"));
+        assert_eq!(long(&pipeline).as_deref(), Some("waiting for its lock (34 s so far)"));
         inner.describe("process 7");
-        assert_eq!(long(&stream).as_deref(), Some("waiting for process 7 (34 s so far)"));
+        assert_eq!(long(&pipeline).as_deref(), Some("waiting for process 7 (34 s so far)"));
         drop(inner);
-        assert_eq!(long(&stream).as_deref(), Some("waiting for the source (34 s so far)"));
+        assert_eq!(long(&pipeline).as_deref(), Some("waiting for the source (34 s so far)"));
         drop(outer);
-        assert_eq!(long(&stream), None);
+        assert_eq!(long(&pipeline), None);
     }
 }

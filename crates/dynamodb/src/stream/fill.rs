@@ -50,9 +50,9 @@ impl Filler {
     ///
     /// # Errors
     /// Stopped if the tail is gone.
-    pub(super) async fn mark(&self, shard: &str, from: Position, upto: Position) -> Result<()> {
+    pub(super) async fn resume_at(&self, shard: &str, from: Position, upto: Position) -> Result<()> {
         let mut batch = self.batch(shard, from).await;
-        batch.mark(upto);
+        batch.resume_at(upto);
         self.send(batch).await
     }
 

@@ -31,7 +31,7 @@ use super::offset::{
 use super::open::{Opened, STALE, refuse_if_trimmed, stream_arn};
 use super::pages::{Answer, Pages};
 use super::schedule::{PageSize, Schedule};
-use super::shared::{HeadRequest, Shared};
+use super::shared::{HeadRequest, StreamState};
 
 /// After a page with this many records, the shard's next page is requested as soon as the configured pause allows.
 const PLENTY: usize = 100;
@@ -59,7 +59,7 @@ const FORGET_AFTER: i64 = 1000;
 const IDLE_UPDATE: i64 = 600;
 
 /// A shard that is being read.
-struct Reader {
+struct ShardReader {
     offset: Offset,
     iterator: Option<String>,
     schedule: Schedule,
@@ -87,10 +87,10 @@ type ListingFuture = BoxFuture<'static, Result<(Listing, bool)>>;
 
 pub(super) struct Follower {
     streams: Streams,
-    shared: Arc<Shared>,
+    shared: Arc<StreamState>,
     filler: Filler,
     lineage: Lineage,
-    readers: BTreeMap<String, Reader>,
+    readers: BTreeMap<String, ShardReader>,
     drained: BTreeMap<String, Drained>,
     pages: Pages,
     next_listing: Option<ListingFuture>,
@@ -108,7 +108,7 @@ pub(super) struct Follower {
 impl Follower {
     pub(super) fn new(
         streams: &Streams,
-        shared: &Arc<Shared>,
+        shared: &Arc<StreamState>,
         pool: &Pool,
         opened: Opened,
         head_requests: mpsc::UnboundedReceiver<HeadRequest>,
@@ -200,21 +200,23 @@ impl Follower {
             let empty_pages = if iterator.is_some() { EmptyPages::after(&offset) } else { EmptyPages::since(seen) };
             let schedule = Schedule::new(Instant::now(), least, quiet);
             let (is_asked, failures, throttled) = (false, 0, None);
-            self.readers
-                .insert(id, Reader { offset, iterator, schedule, is_asked, failures, throttled, empty_pages, seen });
+            self.readers.insert(
+                id,
+                ShardReader { offset, iterator, schedule, is_asked, failures, throttled, empty_pages, seen },
+            );
             self.report_readers();
         }
         Ok(())
     }
 
     async fn announce(&mut self, shard: &str, offset: Offset) -> Result<()> {
-        self.filler.mark(shard, Position::Start, offset.position()).await?;
+        self.filler.resume_at(shard, Position::Start, offset.position()).await?;
         self.lineage.announce(shard, offset);
         Ok(())
     }
 
     fn report_readers(&self) {
-        let stream = self.streams.access().options().stream.clone();
+        let stream = self.streams.access().options().pipeline.clone();
         gauge!(names::SHARDS_READ, "pipeline" => stream).set(self.readers.len() as f64);
     }
 
@@ -238,7 +240,7 @@ impl Follower {
 
     /// Returns when a shard's next page is due. The page may be due sooner if a request for the head waits for this
     /// shard.
-    fn page_due(&self, shard: &str, reader: &Reader) -> Instant {
+    fn page_due(&self, shard: &str, reader: &ShardReader) -> Instant {
         let waits = self.pending_heads.iter().map(|(pending, _)| pending).filter(|pending| !pending.has_passed(shard));
         let since = waits.map(PendingHead::from).min();
         since.map_or(reader.schedule.due(), |since| reader.schedule.due_for(since))
@@ -273,7 +275,7 @@ impl Follower {
                 return Ok(());
             }
             Err(ReadError::Throttled) => {
-                let pipeline = &self.streams.access().options().stream;
+                let pipeline = &self.streams.access().options().pipeline;
                 metrics::counter!(names::STREAM_REFUSED, "pipeline" => pipeline.clone()).increment(1);
                 tracing::debug!(pipeline, "a shard throttled a request; reading it less often for a while");
                 let since = *reader.throttled.get_or_insert(now);
@@ -343,7 +345,7 @@ impl Follower {
         }
         if reader.offset.is_begin() && reader.seen - reader.offset.seen() >= IDLE_UPDATE {
             let fresh = Offset::begin(reader.seen);
-            self.filler.mark(shard, reader.offset.position(), fresh.position()).await?;
+            self.filler.resume_at(shard, reader.offset.position(), fresh.position()).await?;
             reader.offset = fresh;
         }
         self.lineage.moved(shard, &reader.offset);
@@ -436,7 +438,7 @@ impl Follower {
                 pending.follows(&child, shard);
             }
         }
-        self.filler.mark(shard, drained.offset.position(), Position::End).await?;
+        self.filler.resume_at(shard, drained.offset.position(), Position::End).await?;
         self.lineage.end(shard, drained.seen);
         tracing::debug!(shard, "a shard has ended");
         Ok(())

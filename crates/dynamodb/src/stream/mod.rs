@@ -32,5 +32,5 @@ mod shared;
 pub(crate) mod tail;
 
 pub(crate) use api::Streams;
-pub(crate) use open::{followable, pin};
-pub(crate) use shared::Shared;
+pub(crate) use open::{followable, snapshot_position};
+pub(crate) use shared::StreamState;

@@ -135,7 +135,7 @@ fn no_stream(options: &Options) -> String {
 ///
 /// # Errors
 /// As [`stream_arn`].
-pub(crate) async fn pin(streams: &Streams, again: bool) -> Result<Checkpoint> {
+pub(crate) async fn snapshot_position(streams: &Streams, again: bool) -> Result<Checkpoint> {
     let (arn, table) = (stream_arn(streams.access(), again).await?, streams.access().table());
     let first = streams.list(&arn).await?;
     if !first.is_on {

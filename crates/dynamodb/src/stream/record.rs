@@ -54,7 +54,7 @@ pub fn push(record: Record, keys: &Keys, before: &Offset, batch: &mut Batch, tab
             }
         }
     }
-    batch.mark(offset.position());
+    batch.resume_at(offset.position());
     Ok(offset)
 }
 

@@ -23,7 +23,7 @@ struct Running {
 
 /// The state that one source and its running tail share.
 #[derive(Default)]
-pub(crate) struct Shared {
+pub(crate) struct StreamState {
     running: watch::Sender<Option<Running>>,
     tails: AtomicU64,
     /// Whether this process has opened a tail, or will open one.
@@ -31,14 +31,14 @@ pub(crate) struct Shared {
     problem: Mutex<Option<String>>,
 }
 
-impl Shared {
+impl StreamState {
     /// Notes that this process will open a tail.
     pub(crate) fn expect(&self) {
         // ORDERING: Relaxed: a caller pins or opens a stream before it asks for the head.
         self.expected.store(true, Ordering::Relaxed);
     }
 
-    /// Registers a new tail as the running one. Returns a number that identifies the tail in [`Shared::end`].
+    /// Registers a new tail as the running one. Returns a number that identifies the tail in [`StreamState::end`].
     pub(super) fn begin(&self, head_requests: mpsc::UnboundedSender<HeadRequest>) -> u64 {
         self.expect();
         // ORDERING: Relaxed: each tail only needs a number of its own.

@@ -10,10 +10,15 @@ use tokio::sync::mpsc;
 
 use super::api::Streams;
 use super::follow::Follower;
-use super::shared::Shared;
+use super::shared::StreamState;
 
 /// Opens the stream after the checkpoint `from`.
-pub(crate) async fn open(streams: &Streams, shared: &Arc<Shared>, from: &Checkpoint, pool: &Pool) -> Result<TaskTail> {
+pub(crate) async fn open(
+    streams: &Streams,
+    shared: &Arc<StreamState>,
+    from: &Checkpoint,
+    pool: &Pool,
+) -> Result<TaskTail> {
     let opened = super::open::open(streams, from).await?;
     let (ask, head_requests) = mpsc::unbounded_channel();
     let (number, at_end) = (shared.begin(ask), Arc::clone(shared));

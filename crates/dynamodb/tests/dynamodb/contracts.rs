@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use driftless_dynamodb::{Access, DynamoSink, DynamoSource, DynamoStore, Role};
 use driftless_testkit::boto::{name, server, value};
-use driftless_testkit::conformance::{Rig, stream};
+use driftless_testkit::conformance::{Rig, pipeline};
 
 use crate::options_at;
 
@@ -19,7 +19,7 @@ async fn rig() -> Rig {
         control: Some(Arc::new(copied.clone())),
         sink_store: Arc::new(DynamoStore::new(&copied)),
         sink: Arc::new(DynamoSink::new(&copied)),
-        stream: stream(),
+        pipeline: pipeline(),
         write: Box::new(move |all| {
             let text = |key: &Vec<u8>| String::from_utf8(key.clone()).unwrap();
             let all: Vec<_> = all.iter().map(|(key, bytes)| (text(key), bytes.as_deref().map(value))).collect();

@@ -224,14 +224,14 @@ async fn forgetting_a_stream_removes_only_its_own_records() {
     for (sink, name) in [(&one, "first"), (&other, "second")] {
         let (record, mut writer) = sink.claim(&claim(name, None)).await.unwrap();
         writer.commit(commit(1, &[(Op::Put, "/k", row(b"1", None))])).await.unwrap();
-        sink.heartbeat(&PipelineId::new(name), 0, record.epoch).await.unwrap();
+        sink.keepalive(&PipelineId::new(name), 0, record.epoch).await.unwrap();
     }
     let left = async || {
         let ours = ours.clone();
         let items = blocking(move || server.items(&ours)).await;
         items
             .iter()
-            .map(|item| item["Stream"]["S"].as_str().unwrap().to_owned())
+            .map(|item| item["Pipeline"]["S"].as_str().unwrap().to_owned())
             .collect::<std::collections::BTreeSet<_>>()
     };
     let seen = one.inspect(&first).await.unwrap().unwrap();

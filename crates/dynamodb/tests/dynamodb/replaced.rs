@@ -41,10 +41,10 @@ async fn a_stream_record_without_a_table_id_is_accepted() {
     let sink = DynamoSink::new(&Access::new(&options_at(server(), Role::Sink, &table)));
     let (_, mut writer) = sink.claim(&claim("old", None)).await.unwrap();
     writer.commit(commit(1, &[])).await.unwrap();
-    let key = json!({"Stream": {"S": "old"}, "Record": {"S": "manifest"}});
+    let key = json!({"Pipeline": {"S": "old"}, "Record": {"S": "manifest"}});
     let ours = format!("{table}_driftless");
     let older = json!({"TableName": ours, "Key": key, "UpdateExpression": "REMOVE TableId"});
-    let held = json!({"TableName": ours, "Key": {"Stream": {"S": "!held"}, "Record": {"S": table}}});
+    let held = json!({"TableName": ours, "Key": {"Pipeline": {"S": "!held"}, "Record": {"S": table}}});
     blocking(move || {
         server().call("update_item", &older);
         server().call("delete_item", &held);

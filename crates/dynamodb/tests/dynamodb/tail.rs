@@ -54,8 +54,8 @@ impl Reading {
 
     async fn begin_as(options: &Options) -> Self {
         let source = DynamoSource::new(&Access::new(options));
-        let pin = source.pin().await.unwrap();
-        Self::open(source, pin).await.unwrap()
+        let snapshot_position = source.snapshot_position().await.unwrap();
+        Self::open(source, snapshot_position).await.unwrap()
     }
 
     async fn open(source: DynamoSource, ledger: Checkpoint) -> Result<Self, driftless_core::error::Error> {
@@ -403,7 +403,8 @@ async fn a_child_shard_listed_long_after_its_sibling_is_read() {
 async fn data_prepper_7041_shards_are_listed_when_one_ends_and_not_on_a_timer() {
     let source = simulator(json!({}));
     let mut reading = Reading::begin(&source).await;
-    // The pin lists twice, and the reader once. It repeats that three times, because a listing may lack shards for long.
+    // The pin lists twice, and the reader once. It repeats that three times, because a listing may lack shards for
+    // long.
     let before = 2 + 1 + 3;
     reading.head().await;
     let begun = std::time::Instant::now();
@@ -608,7 +609,8 @@ impl<'a> OtherReader<'a> {
         Self { source, iterator: source.service.call("GetShardIterator", &body).body["ShardIterator"].take() }
     }
 
-    /// Requests a page, and returns whether it was served. A refusal ends an auth server's stream and empties its caches.
+    /// Requests a page, and returns whether it was served. A refusal ends an auth server's stream and empties its
+    /// caches.
     pub fn is_served(&mut self) -> bool {
         let mut said = self.source.service.call("GetRecords", &json!({"ShardIterator": self.iterator}));
         if said.status == 200 {

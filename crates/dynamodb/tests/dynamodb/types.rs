@@ -48,7 +48,7 @@ async fn every_update_is_copied_as_the_whole_item() {
             (DynamoStore::new(&options(Role::Source, &from)), DynamoSink::new(&options(Role::Sink, &to)));
         let scope = Scope { layout: "raw".into(), extent: String::new(), lanes: 1, history: None };
         let claim = Claim {
-            stream: PipelineId::new("changed"),
+            pipeline: PipelineId::new("changed"),
             lane: 0,
             owner: Owner("test".into()),
             scope,

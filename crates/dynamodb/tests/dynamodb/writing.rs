@@ -15,10 +15,10 @@ use serde_json::json;
 
 use crate::options_at;
 
-pub fn claim(stream: &str, seen_epoch: Option<u64>) -> Claim {
+pub fn claim(pipeline: &str, seen_epoch: Option<u64>) -> Claim {
     let scope = Scope { layout: "teleport".into(), extent: String::new(), lanes: 1, history: None };
-    let (stream, owner) = (PipelineId::new(stream), Owner("test".into()));
-    Claim { stream, lane: 0, owner, scope, seen_epoch, seen_commit: None, foreign: false }
+    let (pipeline, owner) = (PipelineId::new(pipeline), Owner("test".into()));
+    Claim { pipeline, lane: 0, owner, scope, seen_epoch, seen_commit: None, foreign: false }
 }
 
 fn sink(table: &str) -> DynamoSink {
@@ -119,7 +119,8 @@ async fn a_commit_with_many_partitions_is_one_transaction() {
     let table = name("many");
     let sink = sink(&table);
     let (_, mut writer) = sink.claim(&claim("many", None)).await.unwrap();
-    let shard = |n: u32| PartitionId::new(format!("ddb/arn:aws:dynamodb:us-east-1:1:table/t/stream/s/shardId-{n:020}"));
+    let shard =
+        |n: u32| PartitionId::new(format!("ddb/arn:aws:dynamodb:us-east-1:1:table/t/pipeline/s/shardId-{n:020}"));
     let all: Checkpoint = (0..700).map(|n| (shard(n), Position::at(format!("{n:021}")))).collect();
     let rows: Vec<String> = (0..sink.limits().changes).map(|n| format!("/k/{n}")).collect();
     let rows: Vec<_> = rows.iter().map(|key| (Op::Put, key.as_str(), row(b"x", None))).collect();
@@ -151,7 +152,7 @@ async fn an_oversized_item_is_refused_with_its_whole_commit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_belongs_to_one_stream_and_a_stream_to_one_table() {
+async fn a_table_belongs_to_one_pipeline_and_a_pipeline_to_one_table() {
     let table = name("owned");
     let one = sink(&table);
     one.claim(&claim("one", None)).await.unwrap();
@@ -160,7 +161,7 @@ async fn a_table_belongs_to_one_stream_and_a_stream_to_one_table() {
     assert!(refused.to_string().contains("belongs to pipeline one"), "{refused}");
     let mut options = options_at(server(), Role::Sink, &name("another"));
     options.checkpoints = format!("{table}_driftless");
-    options.stream = "one".into();
+    options.pipeline = "one".into();
     let access = Access::new(&options);
     let other = DynamoSink::new(&access);
     let refused = other.claim(&claim("one", Some(1))).await.map(drop).unwrap_err();
@@ -176,7 +177,7 @@ async fn a_table_belongs_to_one_stream_and_a_stream_to_one_table() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
-async fn only_one_of_two_concurrent_new_streams_gets_the_table() {
+async fn only_one_of_two_concurrent_new_pipelines_gets_the_table() {
     for round in 0..8 {
         let table = name("begun");
         // Both tables already exist, so that the two claims happen at the same time.
@@ -197,17 +198,17 @@ async fn only_one_of_two_concurrent_new_streams_gets_the_table() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_is_free_after_its_stream_record_was_deleted_by_hand() {
+async fn a_table_is_free_after_its_pipeline_record_was_deleted_by_hand() {
     let table = name("orphan");
     let sink = sink(&table);
     sink.claim(&claim("gone", None)).await.unwrap();
-    let record = json!({"Stream": {"S": "gone"}, "Record": {"S": "manifest"}});
+    let record = json!({"Pipeline": {"S": "gone"}, "Record": {"S": "manifest"}});
     let delete = json!({"TableName": format!("{table}_driftless"), "Key": record});
     blocking(move || server().call("delete_item", &delete)).await;
     sink.claim(&claim("next", None)).await.unwrap();
     let refused = sink.claim(&claim("third", None)).await.map(drop).unwrap_err();
     assert!(refused.to_string().contains("belongs to pipeline next"), "{refused}");
-    // `foreign: true` lets a second stream share the table.
+    // `foreign: true` lets a second pipeline share the table.
     sink.claim(&Claim { foreign: true, ..claim("third", None) }).await.unwrap();
 }
 

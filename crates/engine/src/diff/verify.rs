@@ -50,8 +50,8 @@ const BOUND_BYTES: usize = 256;
 
 /// The two sides of a comparison.
 pub struct Sides {
-    /// The stream that copies the source into the sink. Its frontier shows which changes the sink has.
-    pub stream: PipelineId,
+    /// The pipeline that copies the source into the sink. Its frontier shows which changes the sink has.
+    pub pipeline: PipelineId,
     /// Whether rows that only the sink has are differences.
     pub mode: Mode,
     /// Whether each side is one table in the order of its keys, so that parts of it can be compared in parallel.
@@ -60,7 +60,7 @@ pub struct Sides {
     pub head: Box<dyn Fn() -> Fut<'static, Checkpoint> + Send + Sync>,
     /// The source's current rows.
     pub source_store: Arc<dyn Store>,
-    /// The sink. The comparison reads the stream's frontier from it.
+    /// The sink. The comparison reads the pipeline's frontier from it.
     pub sink: Arc<dyn Sink>,
     /// The sink's current rows.
     pub sink_store: Arc<dyn Store>,
@@ -70,7 +70,7 @@ pub struct Sides {
     pub clock: Arc<dyn Clock>,
     /// How long the frontier may stand still before the comparison assumes that no process advances it.
     pub patience: Duration,
-    /// Whether a process runs the stream, so that the frontier should advance.
+    /// Whether a process runs the pipeline, so that the frontier should advance.
     pub live: bool,
 }
 
@@ -421,7 +421,7 @@ async fn frontier_passes(sides: &Sides, head: &Checkpoint) -> Result<bool> {
     let mut still_since = sides.clock.now();
     let _waits = Waiting::on("the running driftless process to copy the latest changes");
     loop {
-        let Some(record) = sides.sink.inspect(&sides.stream).await? else { return Ok(false) };
+        let Some(record) = sides.sink.inspect(&sides.pipeline).await? else { return Ok(false) };
         let frontier = record.frontier();
         if frontier.covers(head) {
             return Ok(true);

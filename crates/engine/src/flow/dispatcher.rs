@@ -55,14 +55,14 @@ impl Dispatcher {
 
     /// Makes every lane remove the partitions in `forget` and commit the positions in `upto`, without changes. Returns
     /// the sequence number to wait for.
-    pub fn mark(&mut self, forget: &[PartitionId], upto: &[(PartitionId, Position)]) -> Result<u64> {
+    pub fn edit_checkpoint(&mut self, forget: &[PartitionId], upto: &[(PartitionId, Position)]) -> Result<u64> {
         let seq = self.frontier.dispatch(0, forget.to_vec(), upto.to_vec());
         self.routed.retain(|partition| !forget.contains(partition));
         for (partition, position) in upto {
             self.routed.advance(partition, position);
         }
         for inbox in &self.inboxes {
-            inbox.give(Work::Mark { seq, forget: forget.to_vec(), upto: upto.to_vec() })?;
+            inbox.give(Work::Entries { seq, forget: forget.to_vec(), upto: upto.to_vec() })?;
         }
         Ok(seq)
     }
@@ -113,7 +113,7 @@ impl Dispatcher {
             return Ok(());
         }
         let step = guard.unwritten(&self.routed);
-        step.map_or(Ok(()), |(forget, upto)| self.mark(&forget, &upto).map(drop))
+        step.map_or(Ok(()), |(forget, upto)| self.edit_checkpoint(&forget, &upto).map(drop))
     }
 
     fn note_open(&mut self, batch: &Batch) {

@@ -1,12 +1,12 @@
 //! Forgets closed partitions that the source no longer lists. A closed partition never gets another change. Pure.
 //!
 //! If a lane's checkpoint lacks a partition, the lane may have finished the partition or never begun it. So lanes
-//! forget a closed partition in two steps. First, every lane replaces the partition's `End` position by the mark
-//! `!over/<partition>`, in one commit. Once that commit is durable in all lanes, the lanes drop the mark.
+//! forget a closed partition in two steps. First, every lane replaces the partition's `End` position by the entry
+//! `!over/<partition>`, in one commit. Once that commit is durable in all lanes, the lanes drop the entry.
 //!
-//! Invariant: no lane drops the mark while another lane still has the `End` position. So after a crash, a mark in any
-//! lane proves that every lane has committed the whole partition, including lanes whose checkpoint lacks it. The next
-//! owner then repeats the first step in all lanes.
+//! Invariant: no lane drops the entry while another lane still has the `End` position. So after a crash, an entry in
+//! any lane proves that every lane has committed the whole partition, including lanes whose checkpoint lacks it. The
+//! next owner then repeats the first step in all lanes.
 //!
 //! The engine forgets a partition that is missing in the source's head (decision 0020), on two conditions:
 //! - All lanes had committed the partition's end before the head was requested.
@@ -19,7 +19,7 @@ use driftless_core::model::{Checkpoint, CheckpointEntry, PartitionId, Position};
 /// LIMIT: partitions in one step. It keeps the commit small if many partitions have closed; later steps do the rest.
 const AT_ONCE: usize = 128;
 
-/// A change of the checkpoint that every lane has to commit; see [`crate::flow::dispatcher::Dispatcher::mark`].
+/// A change of the checkpoint that every lane has to commit; see [`crate::flow::dispatcher::Dispatcher::entry`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     /// Partitions to remove from the checkpoint.
@@ -30,8 +30,9 @@ pub struct Step {
 
 impl Step {
     fn first(partitions: Vec<PartitionId>) -> Option<Self> {
-        let marks = partitions.iter().map(|partition| (CheckpointEntry::Ended(partition.as_str()).id(), Position::End));
-        let upto = marks.collect();
+        let entries =
+            partitions.iter().map(|partition| (CheckpointEntry::Ended(partition.as_str()).id(), Position::End));
+        let upto = entries.collect();
         (!partitions.is_empty()).then_some(Self { forget: partitions, upto })
     }
 }
@@ -92,10 +93,10 @@ impl EndedPartitions {
     /// the checkpoint that all lanes have passed. `routed` is the position up to which changes were passed to the
     /// lanes. `head` is the source's newest head.
     pub fn next(&self, frontier: &Checkpoint, routed: &Checkpoint, head: &Checkpoint) -> Option<Step> {
-        let marks = frontier.iter().map(|(name, _)| name).filter(|name| marked(name).is_some() && routed.names(name));
-        let marks: Vec<_> = marks.cloned().collect();
-        if !marks.is_empty() {
-            return Some(Step { forget: marks, upto: Vec::new() });
+        let entries = frontier.iter().map(|(name, _)| name).filter(|name| marked(name).is_some() && routed.names(name));
+        let entries: Vec<_> = entries.cloned().collect();
+        if !entries.is_empty() {
+            return Some(Step { forget: entries, upto: Vec::new() });
         }
         let knows_all = head.iter().all(|(partition, _)| frontier.names(partition));
         if !knows_all {

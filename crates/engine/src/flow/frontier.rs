@@ -140,7 +140,7 @@ mod tests {
             frontier.dispatch(1, vec![], vec![(partition.clone(), at(n))]);
         }
         assert!(frontier.open.len() <= OPEN_MAX && frontier.open.iter().all(|open| open.upto.len() <= 2));
-        let mark = frontier.dispatch(0, vec![other.clone()], vec![]);
+        let entry = frontier.dispatch(0, vec![other.clone()], vec![]);
         lane.publish(last - 1);
         assert!(frontier.advance());
         // Merged dispatches have passed when the last of them has.
@@ -148,12 +148,12 @@ mod tests {
         assert!(frontier.has_passed(joined - 1) && !frontier.has_passed(joined) && !frontier.has_passed(last));
         assert_eq!(frontier.checkpoint().get(&partition), &at(joined - 2));
         lane.publish(last);
-        assert!(frontier.advance() && frontier.has_passed(last) && !frontier.has_passed(mark));
+        assert!(frontier.advance() && frontier.has_passed(last) && !frontier.has_passed(entry));
         assert_eq!(
             (frontier.checkpoint().get(&partition), frontier.checkpoint().get(&other)),
             (&at(last), &at(last - 1))
         );
-        lane.publish(mark);
+        lane.publish(entry);
         assert!(frontier.advance() && frontier.open.is_empty() && !frontier.checkpoint().names(&other));
         assert_eq!(frontier.changes_open(), 0);
     }

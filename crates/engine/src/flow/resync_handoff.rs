@@ -25,9 +25,9 @@ enum Request {
     Write { until: Checkpoint, rows: Batch, answer: oneshot::Sender<Vec<u32>> },
     /// Commit these positions after all rows that were written before. The answer comes when they are durable in every
     /// lane.
-    Mark { forget: Vec<PartitionId>, upto: Vec<(PartitionId, Position)>, answer: oneshot::Sender<()> },
+    Entries { forget: Vec<PartitionId>, upto: Vec<(PartitionId, Position)>, answer: oneshot::Sender<()> },
     /// Answer once this dispatch is durable in every lane.
-    Marked { seq: u64, answer: oneshot::Sender<()> },
+    Recorded { seq: u64, answer: oneshot::Sender<()> },
 }
 
 /// Holds the comparer's request. There is at most one at a time.
@@ -50,8 +50,12 @@ impl Handoff {
 
     /// Makes every lane remove the partitions in `forget` and commit the positions in `upto`. Returns when both are
     /// durable.
-    pub(crate) async fn mark(&self, forget: Vec<PartitionId>, upto: Vec<(PartitionId, Position)>) -> Result<()> {
-        let answer = self.ask(|answer| Request::Mark { forget, upto, answer });
+    pub(crate) async fn edit_checkpoint(
+        &self,
+        forget: Vec<PartitionId>,
+        upto: Vec<(PartitionId, Position)>,
+    ) -> Result<()> {
+        let answer = self.ask(|answer| Request::Entries { forget, upto, answer });
         waiting("the destination to write the result of the comparison", answer).await
     }
 
@@ -66,9 +70,9 @@ impl Handoff {
         let due = match slot.as_ref() {
             None => false,
             Some(Request::Write { until, .. }) => dispatcher.routed().covers(&until.tail()) && !dispatcher.is_open(),
-            Some(Request::Marked { seq, .. }) => dispatcher.frontier().has_passed(*seq),
+            Some(Request::Recorded { seq, .. }) => dispatcher.frontier().has_passed(*seq),
             Some(Request::Open(..)) => true,
-            Some(Request::Mark { .. }) => !dispatcher.is_open(),
+            Some(Request::Entries { .. }) => !dispatcher.is_open(),
         };
         let Some(request) = slot.take_if(|_| due) else { return Ok(()) };
         drop(slot);
@@ -82,11 +86,11 @@ impl Handoff {
                 let again = close_window(dispatcher, rows)?;
                 drop(answer.send(again));
             }
-            Request::Mark { forget, upto, answer } => {
-                let seq = dispatcher.mark(&forget, &upto)?;
-                *self.lock() = Some(Request::Marked { seq, answer });
+            Request::Entries { forget, upto, answer } => {
+                let seq = dispatcher.edit_checkpoint(&forget, &upto)?;
+                *self.lock() = Some(Request::Recorded { seq, answer });
             }
-            Request::Marked { answer, .. } => answer.send(()).unwrap_or_default(),
+            Request::Recorded { answer, .. } => answer.send(()).unwrap_or_default(),
         }
         Ok(())
     }
@@ -126,7 +130,7 @@ fn close_window(dispatcher: &mut Dispatcher, mut rows: Batch) -> Result<Vec<u32>
         rows.push(patch.op, false, table, patch.key, patch.body, patch.at);
     }
     // These rows enter the stream as one unit.
-    rows.mark(Position::End);
+    rows.resume_at(Position::End);
     if !keep.is_empty() {
         dispatcher.picked(rows, keep)?;
     }
@@ -150,7 +154,7 @@ mod tests {
         batch.begin(&PartitionId::new("p"), Position::at([to - 1]), Steps::Ordinal);
         let table = batch.table(&Arc::default());
         batch.push(Op::Delete, false, table, key.as_bytes(), b"", 0);
-        batch.mark(Position::at([to]));
+        batch.resume_at(Position::at([to]));
         batch
     }
 

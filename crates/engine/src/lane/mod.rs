@@ -11,9 +11,9 @@
 //! slower side, and stay small when it is not. [`take`] decides where a commit ends.
 
 pub mod coalesce;
-pub mod heartbeat;
 pub mod host;
 pub mod inbox;
+pub mod keepalive;
 pub mod patches;
 pub mod progress;
 pub mod read_ahead;
@@ -185,8 +185,8 @@ impl Lane {
         while self.queue.pop_front_if(|work| matches!(work, Work::Flush)).is_some() {
             self.flush = true;
         }
-        if let Some(mark) = self.take_mark(now) {
-            return Ok(mark);
+        if let Some(entry) = self.take_entry(now) {
+            return Ok(entry);
         }
         self.collect(now)?;
         match self.cut {
@@ -249,11 +249,11 @@ impl Lane {
 
     /// If the lane has collected nothing and a mark is next in the queue, sends the mark as a commit of its own. If the
     /// mark shared a commit with collected positions, those could add back the partitions that the mark removes.
-    fn take_mark(&mut self, now: Duration) -> Option<Action> {
-        if self.is_collecting() || !matches!(self.queue.front(), Some(Work::Mark { .. })) {
+    fn take_entry(&mut self, now: Duration) -> Option<Action> {
+        if self.is_collecting() || !matches!(self.queue.front(), Some(Work::Entries { .. })) {
             return None;
         }
-        let Some(Work::Mark { seq, forget, upto }) = self.queue.pop_front() else { return None };
+        let Some(Work::Entries { seq, forget, upto }) = self.queue.pop_front() else { return None };
         self.taken_seq = seq;
         self.reached.retain(|partition| !forget.contains(partition));
         // Never move a lane back: a walk resumes at the position of the slowest lane, and other lanes may be further.

@@ -13,10 +13,10 @@ use parking_lot::{Mutex, MutexGuard};
 
 /// The state that the lanes share with `follow`. All clones share one state.
 #[derive(Clone, Debug, Default)]
-pub struct ReadAhead(Arc<Mutex<State>>);
+pub struct ReadAhead(Arc<Mutex<ReadAheadState>>);
 
 #[derive(Debug, Default)]
-struct State {
+struct ReadAheadState {
     consistent: bool,
     /// Number of lanes that are reading.
     reading: usize,
@@ -29,7 +29,7 @@ struct State {
 pub struct Reading(ReadAhead);
 
 impl ReadAhead {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ReadAheadState> {
         self.0.lock()
     }
 

@@ -24,7 +24,7 @@ pub enum Work {
     Share(Share),
     /// An update of the lane's checkpoint, without data: removes the partitions in `forget`, then advances the
     /// partitions in `upto`. The lane commits the update at once.
-    Mark {
+    Entries {
         /// Sequence number, as in [`Share::seq`].
         seq: u64,
         /// Partitions to remove.

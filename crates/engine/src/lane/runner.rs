@@ -21,8 +21,8 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
-use crate::lane::heartbeat::Heartbeat;
 use crate::lane::inbox::Inbox;
+use crate::lane::keepalive::Keepalive;
 use crate::lane::patches::{Patches, Staged};
 use crate::lane::progress::Progress;
 use crate::lane::read_ahead::ReadAhead;
@@ -101,7 +101,7 @@ pub struct Runner {
     pub(crate) staged: Staged,
     pub(crate) done: Progress,
     pub(crate) signals: Signals,
-    pub(crate) heartbeat: Heartbeat,
+    pub(crate) keepalive: Keepalive,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) published: u64,
     /// The last source transaction that was committed in pieces, identified by the position before it.
@@ -146,12 +146,12 @@ impl Runner {
                 let stage = self.writer.stage(&sent);
                 let staged = collect_while(&mut self.lane, &self.inbox, self.clock.as_ref(), stage);
                 let staged = waiting("the destination to take a part of a large transaction", staged);
-                self.heartbeat.during(staged).await??;
+                self.keepalive.during(staged).await??;
             }
             Action::Wait(_) if !self.answers.is_empty() => self.wait_for_answer(0).await?,
             Action::Wait(until) if self.lane.staged => {
-                self.heartbeat.send_if_due().await;
-                return Ok(Turn::Idle(until.min(self.heartbeat.due())));
+                self.keepalive.send_if_due().await;
+                return Ok(Turn::Idle(until.min(self.keepalive.due())));
             }
             Action::Wait(until) => {
                 if let Some(seq) = self.lane.idle_seq() {
@@ -173,7 +173,7 @@ impl Runner {
             self.wait_for_answer(1).await?;
         }
         let changes = self.patches.resolve(&commit.changes, &self.staged, &self.signals.read_ahead);
-        let changes = self.heartbeat.during(unless_stopped(&self.signals.stop, changes)).await?;
+        let changes = self.keepalive.during(unless_stopped(&self.signals.stop, changes)).await?;
         self.staged.clear();
         let (number, forget, upto) = (commit.number, commit.forget.clone(), commit.upto.clone());
         let resolved = Arc::new(Commit { number, changes, forget, upto });
@@ -189,7 +189,7 @@ impl Runner {
         }
         if Patches::any(&changes) {
             let resolved = self.patches.resolve(&changes, &self.staged, &self.signals.read_ahead);
-            let resolved = self.heartbeat.during(unless_stopped(&self.signals.stop, resolved)).await?;
+            let resolved = self.keepalive.during(unless_stopped(&self.signals.stop, resolved)).await?;
             changes = Arc::new(resolved);
         }
         self.staged.note(&changes);
@@ -205,7 +205,7 @@ impl Runner {
             let answer = Box::pin(status.confirmed(self.clock.now(), answer));
             let answer = collect_while(&mut self.lane, &self.inbox, self.clock.as_ref(), answer);
             let answer = waiting("the destination to take a commit", answer);
-            let answer = self.heartbeat.during(answer);
+            let answer = self.keepalive.during(answer);
             let Some(answer) = unless_stop_times_out(answer, &self.signals, self.clock.as_ref(), refused, grace).await
             else {
                 return Err(self.give_up());
@@ -225,7 +225,7 @@ impl Runner {
             if self.signals.is_over() {
                 return Err(error);
             }
-            let pause = self.heartbeat.during(self.clock.sleep(pause));
+            let pause = self.keepalive.during(self.clock.sleep(pause));
             if unless_stop_times_out(pause, &self.signals, self.clock.as_ref(), refused, grace).await.is_none() {
                 return Err(self.give_up());
             }
@@ -248,7 +248,7 @@ impl Runner {
 
     fn landed(&mut self) {
         let now = self.clock.now();
-        self.heartbeat.landed();
+        self.keepalive.landed();
         if let Some(commit) = self.lane.in_flight().next() {
             if !commit.changes.is_empty() {
                 failpoint::reach("commit-landed");
@@ -341,16 +341,16 @@ async fn unless_stop_times_out<T>(
 
 /// Runs a lane on the calling thread, until its inbox is closed, the lane fails, or the session is over.
 pub fn run_on_thread(mut runner: Runner, runtime: &tokio::runtime::Handle) -> Result<()> {
-    let stream: Arc<str> = runner.report.stream.as_str().into();
+    let pipeline: Arc<str> = runner.report.pipeline.as_str().into();
     loop {
         let fed = runner.receive();
         if runner.is_over() {
             return Err(Error::stopped());
         }
         if !fed {
-            return runtime.block_on(of_pipeline(stream, runner.drain()));
+            return runtime.block_on(of_pipeline(pipeline, runner.drain()));
         }
-        let Turn::Idle(until) = runtime.block_on(of_pipeline(Arc::clone(&stream), runner.turn()))? else { continue };
+        let Turn::Idle(until) = runtime.block_on(of_pipeline(Arc::clone(&pipeline), runner.turn()))? else { continue };
         let pause = until.saturating_sub(runner.clock.now()).max(Duration::from_millis(1));
         if let Ok(work) = runner.inbox.receiver.recv_timeout(pause) {
             runner.lane.push(work);

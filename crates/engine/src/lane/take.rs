@@ -34,7 +34,7 @@ impl Lane {
                     self.queue.pop_front();
                     self.flush = true;
                 }
-                Some(Work::Mark { .. }) => {
+                Some(Work::Entries { .. }) => {
                     self.flush = true;
                     return Ok(self.is_collecting().then_some(Cut::Commit));
                 }
@@ -63,8 +63,8 @@ impl Lane {
         if self.cursor == 0 {
             self.check_contiguous(share)?;
         }
-        for (index, mark) in batch.marks().iter().enumerate() {
-            let end = share.index_of(mark.changes);
+        for (index, point) in batch.resume_points().iter().enumerate() {
+            let end = share.index_of(point.changes);
             if end < self.cursor {
                 continue;
             }
@@ -73,11 +73,11 @@ impl Lane {
             }
             // Ignore positions from before the open transaction: a source that continues from its journal may repeat
             // them.
-            if self.open_has_reached(&batch.partition, &mark.upto) {
+            if self.open_has_reached(&batch.partition, &point.upto) {
                 continue;
             }
             self.mid_transaction = false;
-            self.note(&batch.partition, &mark.upto);
+            self.note(&batch.partition, &point.upto);
             // A large transaction that was staged is a commit of its own.
             if (self.staged || self.is_full()) && self.cursor < share.len() {
                 return Ok(Some(Cut::Commit));
@@ -266,7 +266,13 @@ impl Share {
 
     /// Returns the index of the first change in the group that ends at `end`.
     fn group_start(&self, end: usize) -> usize {
-        self.batch.marks().iter().rev().map(|mark| self.index_of(mark.changes)).find(|&start| start < end).unwrap_or(0)
+        self.batch
+            .resume_points()
+            .iter()
+            .rev()
+            .map(|point| self.index_of(point.changes))
+            .find(|&start| start < end)
+            .unwrap_or(0)
     }
 
     fn bytes(&self, pick: usize) -> usize {

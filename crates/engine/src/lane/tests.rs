@@ -15,7 +15,7 @@ fn share(seq: u64, from: u8, to: u8) -> Work {
     let mut batch = Batch::unpooled();
     let base = if from == 0 { Position::Start } else { Position::at([from]) };
     batch.begin(&PartitionId::new("p"), base, Steps::Ordinal);
-    batch.mark(Position::at([to]));
+    batch.resume_at(Position::at([to]));
     Work::Share(Share { seq, batch: Arc::new(batch), picks: None })
 }
 
@@ -43,7 +43,7 @@ fn positions_without_changes_are_committed_together_after_a_second() {
 fn mark_after_a_flush_is_committed_at_once() {
     let mut lane = lane();
     lane.push(Work::Flush);
-    lane.push(Work::Mark { seq: 1, forget: vec![], upto: vec![(PartitionId::new("!loaded"), Position::End)] });
+    lane.push(Work::Entries { seq: 1, forget: vec![], upto: vec![(PartitionId::new("!loaded"), Position::End)] });
     assert!(sent(&mut lane, Duration::ZERO).is_some_and(|commit| commit.upto.len() == 1));
 }
 
@@ -71,11 +71,11 @@ fn lane_at_an_idle_position_takes_the_next_replayed_transaction() {
     batch.begin(&PartitionId::new("p"), Position::at([1]), Steps::Ordinal);
     let table = batch.table(&Arc::default());
     batch.push(Op::Put, false, table, b"old", b"v", NOW);
-    batch.mark(Position::at([2]));
+    batch.resume_at(Position::at([2]));
     for key in [b"a", b"b"] {
         batch.push(Op::Put, false, table, key, b"v", NOW);
     }
-    batch.mark(Position::at([5]));
+    batch.resume_at(Position::at([5]));
     lane.push(Work::Share(Share { seq: 1, batch: Arc::new(batch), picks: None }));
     let commit = sent(&mut lane, MS).expect("the second transaction is new to this lane");
     assert_eq!(keys(&commit.changes), ["a", "b"]);
@@ -89,8 +89,8 @@ fn lane_drops_a_replayed_transaction_that_it_has_committed() {
     batch.begin(&PartitionId::new("p"), Position::at([1]), Steps::Ordinal);
     let table = batch.table(&Arc::default());
     batch.push(Op::Put, false, table, b"a", b"older", NOW);
-    batch.mark(Position::at([3]));
-    batch.mark(Position::End);
+    batch.resume_at(Position::at([3]));
+    batch.resume_at(Position::End);
     lane.push(Work::Share(Share { seq: 1, batch: Arc::new(batch), picks: None }));
     let commit = sent(&mut lane, Duration::from_secs(2)).expect("the end of the partition is new");
     assert_eq!((keys(&commit.changes).len(), commit.upto.get(&PartitionId::new("p"))), (0, &Position::End));
@@ -107,7 +107,7 @@ fn puts(seq: u64, from: u8, keys: &[&str], at: Micros, closed: bool) -> Work {
         batch.push(Op::Put, false, table, key.as_bytes(), &[b'v'; 100], at);
     }
     if closed {
-        batch.mark(Position::at([from + 1]));
+        batch.resume_at(Position::at([from + 1]));
     }
     Work::Share(Share { seq, batch: Arc::new(batch), picks: None })
 }
@@ -198,7 +198,7 @@ fn transaction_is_staged_only_if_its_end_is_late() {
     batch.begin(&PartitionId::new("p"), Position::Start.plus(1), Steps::Ordinal);
     let table = batch.table(&Arc::default());
     batch.push(Op::Put, false, table, b"b", b"", NOW);
-    batch.mark(Position::at([1]));
+    batch.resume_at(Position::at([1]));
     lane.push(Work::Share(Share { seq: 2, batch: Arc::new(batch), picks: None }));
     assert_eq!(keys(&sent(&mut lane, MS * 3).unwrap().changes), ["a", "b"]);
     lane.push(puts(3, 1, &["c"], NOW, false));
@@ -240,7 +240,7 @@ fn without_staging_only_a_large_transaction_is_split() {
     rest.begin(&PartitionId::new("p"), Position::at([1]).plus(2), Steps::Ordinal);
     let table = rest.table(&Arc::default());
     rest.push(Op::Put, false, table, b"c", b"v", NOW);
-    rest.mark(Position::at([2]));
+    rest.resume_at(Position::at([2]));
     whole.push(Work::Share(Share { seq: 3, batch: Arc::new(rest), picks: None }));
     let commit = sent(&mut whole, MS * 3).unwrap();
     assert_eq!((keys(&commit.changes).len(), upto(&commit)), (3, Position::at([2])));
@@ -263,7 +263,7 @@ fn repeated_old_position_does_not_end_an_open_transaction() {
     let told = |from: u8, upto: u8| {
         let mut batch = Batch::unpooled();
         batch.begin(&PartitionId::new("p"), Position::at([from]), Steps::Ordinal);
-        batch.mark(Position::at([upto]));
+        batch.resume_at(Position::at([upto]));
         Work::Share(Share { seq: 9, batch: Arc::new(batch), picks: None })
     };
     let mut lane =

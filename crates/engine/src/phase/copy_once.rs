@@ -57,8 +57,8 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
     let pipeline = claimed.pipeline;
     claimed.set_phase(Phase::Snapshot, Reason::Copying);
     let newest = plan::newest_clone(lanes);
-    let (last, mark) = (WalkId::Clone(newest), WalkId::Clone(newest).id());
-    let resumes = newest > 0 && lanes.iter().all(|lane| lane.names(&mark) && *lane.get(&mark) == Position::Start);
+    let (last, entry) = (WalkId::Clone(newest), WalkId::Clone(newest).id());
+    let resumes = newest > 0 && lanes.iter().all(|lane| lane.names(&entry) && *lane.get(&entry) == Position::Start);
     if !resumes {
         pipeline.source_store.begin().await?;
     }
@@ -100,8 +100,8 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
         copied.keys = keys;
         pipeline.sink.settle(pipeline.converter.sink_tables(&tables)).await?;
     }
-    let marks = [CheckpointEntry::Loaded.id(), plan::cloned(&pipeline.settings.scope.extent, &copied.keys)];
-    snapshot::finish(claimed, walk, &marks).await?;
+    let entries = [CheckpointEntry::Loaded.id(), plan::cloned(&pipeline.settings.scope.extent, &copied.keys)];
+    snapshot::finish(claimed, walk, &entries).await?;
     claimed.drain().await?;
     Ok(copied)
 }
@@ -128,13 +128,13 @@ fn count(converter: &dyn Converter, now: Micros, page: &Batch, copied: &mut Copi
 async fn begin(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], number: u64, is_seeded: bool) -> Result<WalkId> {
     let walk = WalkId::Clone(number);
     let mut upto = vec![(walk.id(), Position::Start)];
-    upto.extend(preflight::mark(claimed.pipeline).await?);
+    upto.extend(preflight::source_entry(claimed.pipeline).await?);
     let count = claimed.pipeline.settings.parallel.clamp(1, 64);
     let ranges = if is_seeded { Vec::new() } else { claimed.pipeline.source_store.ranges(count).await? };
-    upto.extend(snapshot::range_marks(walk, &ranges));
+    upto.extend(snapshot::range_entries(walk, &ranges));
     // This copy does not follow the source, so remove the positions that an earlier `run` reached. A later `run` begins
     // at a new head and resyncs.
-    claimed.mark(&plan::replaced_by_pin(lanes), &upto).await?;
+    claimed.edit_checkpoint(&plan::obsolete_entries(lanes), &upto).await?;
     Ok(walk)
 }
 
@@ -175,7 +175,7 @@ async fn compare(
             break tally;
         }
     };
-    report::compared(pipeline.settings.stream.as_str(), &tally);
+    report::compared(pipeline.settings.id.as_str(), &tally);
     claimed.flush().await?;
     Ok((tally, common))
 }
@@ -193,8 +193,8 @@ pub(crate) async fn refuse_added_items(
         return Ok(());
     }
     let keys = keys(pipeline).await?;
-    let mark = plan::cloned(extent, &keys);
-    if lanes.iter().any(|lane| lane.names(&mark)) {
+    let entry = plan::cloned(extent, &keys);
+    if lanes.iter().any(|lane| lane.names(&entry)) {
         return Ok(());
     }
     let store = Arc::clone(&pipeline.source_store);

@@ -4,9 +4,9 @@
 //! If an operator adds a table to the stream, or drops and recreates a table, the stream delivers the table's new
 //! changes but not its existing rows. If a table leaves the stream for a while, the changes of that period are lost.
 //!
-//! So driftless writes a mark for every covered table into the checkpoint of every lane. It compares the marks with the
-//! source at each start, and regularly while the stream runs. If the copy lacks rows or changes that the stream will
-//! not deliver, this is a gap.
+//! So driftless writes an entry for every covered table into the checkpoint of every lane. It compares the entries with
+//! the source at each start, and regularly while the stream runs. If the copy lacks rows or changes that the stream
+//! will not deliver, this is a gap.
 
 use std::sync::Arc;
 
@@ -21,30 +21,30 @@ use crate::pipeline::Pipeline;
 /// The name and the stamp of each table in the stream.
 type StreamedTables = Vec<(String, Stamp)>;
 
-/// Returns the tables that have a [`Stamp`], and so need a mark. Some sources have no stamps.
+/// Returns the tables that have a [`Stamp`], and so need an entry. Some sources have no stamps.
 fn streamed(store: &dyn Store, tables: &[Arc<Table>]) -> StreamedTables {
     tables.iter().filter_map(|table| Some((table.name.clone(), store.stamp(table)?))).collect()
 }
 
-/// Returns the checkpoint marks that record which tables the copy covers. The lanes commit them with the pin.
-pub(crate) fn marks(store: &dyn Store, tables: &[Arc<Table>]) -> Vec<(PartitionId, Position)> {
-    all_marks(&streamed(store, tables))
+/// Returns the checkpoint entries that record which tables the copy covers. The lanes commit them with the pin.
+pub(crate) fn entries(store: &dyn Store, tables: &[Arc<Table>]) -> Vec<(PartitionId, Position)> {
+    all_entries(&streamed(store, tables))
 }
 
-fn all_marks(streamed: &StreamedTables) -> Vec<(PartitionId, Position)> {
+fn all_entries(streamed: &StreamedTables) -> Vec<(PartitionId, Position)> {
     let first = (!streamed.is_empty()).then(|| (CheckpointEntry::Table("").id(), Position::End));
-    first.into_iter().chain(streamed.iter().map(|(_, stamp)| mark(stamp))).collect()
+    first.into_iter().chain(streamed.iter().map(|(_, stamp)| entry(stamp))).collect()
 }
 
-fn mark(stamp: &Stamp) -> (PartitionId, Position) {
+fn entry(stamp: &Stamp) -> (PartitionId, Position) {
     let fingerprint = if stamp.fingerprint.is_empty() { Position::End } else { Position::at(&stamp.fingerprint) };
     (CheckpointEntry::Table(&stamp.id).id(), fingerprint)
 }
 
-/// Returns whether the stream has delivered every change of a table since the table was copied. `mark` holds the
+/// Returns whether the stream has delivered every change of a table since the table was copied. `entry` holds the
 /// table's fingerprint from the checkpoint, and `stamp` describes the table now.
-fn has_all_changes(mark: &Position, stamp: &Stamp) -> bool {
-    match mark.boundary() {
+fn has_all_changes(entry: &Position, stamp: &Stamp) -> bool {
+    match entry.boundary() {
         // The store knew no fingerprint.
         None => true,
         Some([]) => false,
@@ -57,7 +57,7 @@ fn has_all_changes(mark: &Position, stamp: &Stamp) -> bool {
 /// # Errors
 /// PositionLost, if the copy or the sink lacks rows.
 pub(crate) async fn prove(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], tables: &[Arc<Table>]) -> Result<()> {
-    let mut upto = missing_marks(lanes, &streamed(claimed.pipeline.source_store.as_ref(), tables))?;
+    let mut upto = missing_entries(lanes, &streamed(claimed.pipeline.source_store.as_ref(), tables))?;
     let lost = claimed.pipeline.sink.lost(claimed.pipeline.converter.sink_tables(tables)).await?;
     if !lost.is_empty() && claimed.pipeline.settings.mode == Mode::Overlay {
         return Err(Error::config(format!(
@@ -71,7 +71,7 @@ pub(crate) async fn prove(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], 
         // would not notice that they are empty.
         upto = vec![(CheckpointEntry::Replaced.id(), Position::End)];
     }
-    if let Some(seq) = replace_marks(claimed, &upto)? {
+    if let Some(seq) = replace_entries(claimed, &upto)? {
         claimed.wait_until_durable(seq).await?;
     }
     if lost.is_empty() {
@@ -84,10 +84,10 @@ pub(crate) async fn prove(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], 
     )))
 }
 
-/// Waits for `Periods::tables`, then reads the source's tables. If the checkpoint has no table marks (`is_marked`
+/// Waits for `Periods::tables`, then reads the source's tables. If the checkpoint has no table entries (`has_entries`
 /// is false), there is nothing to check, and this function never returns.
-pub(crate) async fn read_after_pause(pipeline: &Pipeline, is_marked: bool) -> Result<Vec<Arc<Table>>> {
-    if !is_marked {
+pub(crate) async fn read_after_pause(pipeline: &Pipeline, has_entries: bool) -> Result<Vec<Arc<Table>>> {
+    if !has_entries {
         std::future::pending::<()>().await;
     }
     pipeline.clock.sleep(pipeline.settings.timing.periods.tables).await;
@@ -108,30 +108,30 @@ pub(crate) fn recheck(
     // Ignore the error: the stream itself detects a source that does not answer.
     let Ok(tables) = tables else { return Ok(()) };
     let streamed = streamed(claimed.pipeline.source_store.as_ref(), &tables);
-    let upto = match missing_marks(std::slice::from_ref(claimed.dispatcher.routed()), &streamed) {
+    let upto = match missing_entries(std::slice::from_ref(claimed.dispatcher.routed()), &streamed) {
         Err(_) if !std::mem::replace(failed_before, true) => return Ok(()),
         upto => upto?,
     };
     *failed_before = false;
-    // Write no mark within a source transaction: it would commit the first half of that transaction.
+    // Write no entry within a source transaction: it would commit the first half of that transaction.
     if !claimed.dispatcher.is_open() {
-        replace_marks(claimed, &upto)?;
+        replace_entries(claimed, &upto)?;
     }
     Ok(())
 }
 
-/// Writes the marks in `upto` into every lane's checkpoint, replacing marks of the same name. Returns the sequence
+/// Writes the entries in `upto` into every lane's checkpoint, replacing entries of the same name. Returns the sequence
 /// number to wait for, or `None` if `upto` is empty.
-fn replace_marks(claimed: &mut ClaimedLanes<'_>, upto: &[(PartitionId, Position)]) -> Result<Option<u64>> {
-    let old: Vec<PartitionId> = upto.iter().map(|(mark, _)| mark.clone()).collect();
-    if upto.is_empty() { Ok(None) } else { claimed.dispatcher.mark(&old, upto).map(Some) }
+fn replace_entries(claimed: &mut ClaimedLanes<'_>, upto: &[(PartitionId, Position)]) -> Result<Option<u64>> {
+    let old: Vec<PartitionId> = upto.iter().map(|(entry, _)| entry.clone()).collect();
+    if upto.is_empty() { Ok(None) } else { claimed.dispatcher.edit_checkpoint(&old, upto).map(Some) }
 }
 
-/// Returns the table marks to write: those that are missing or outdated in any lane. If the pin has recorded no
-/// table, returns the marks of all tables. Fails if the copy lacks changes.
-fn missing_marks(lanes: &[Checkpoint], streamed: &StreamedTables) -> Result<Vec<(PartitionId, Position)>> {
+/// Returns the table entries to write: those that are missing or outdated in any lane. If the pin has recorded no
+/// table, returns the entries of all tables. Fails if the copy lacks changes.
+fn missing_entries(lanes: &[Checkpoint], streamed: &StreamedTables) -> Result<Vec<(PartitionId, Position)>> {
     if !lanes.iter().all(|lane| lane.names(&CheckpointEntry::Table("").id())) {
-        return Ok(all_marks(streamed));
+        return Ok(all_entries(streamed));
     }
     let lacks_changes = |stamp: &Stamp| {
         lanes.iter().any(|lane| !has_all_changes(lane.get(&CheckpointEntry::Table(&stamp.id).id()), stamp))
@@ -139,8 +139,8 @@ fn missing_marks(lanes: &[Checkpoint], streamed: &StreamedTables) -> Result<Vec<
     let incomplete = streamed.iter().filter(|(_, stamp)| lacks_changes(stamp));
     let names: Vec<&str> = incomplete.map(|(name, _)| if name.is_empty() { "its only table" } else { name }).collect();
     if names.is_empty() {
-        let marks = streamed.iter().map(|(_, stamp)| mark(stamp));
-        return Ok(marks.filter(|(mark, at)| lanes.iter().any(|lane| lane.get(mark) != at)).collect());
+        let entries = streamed.iter().map(|(_, stamp)| entry(stamp));
+        return Ok(entries.filter(|(entry, at)| lanes.iter().any(|lane| lane.get(entry) != at)).collect());
     }
     Err(Error::position_lost(format!(
         "cannot continue the replica: row changes are missing for {}; at the source, each such table was newly \
@@ -165,41 +165,44 @@ mod tests {
         ids.iter().map(|id| (format!("public.t{id}"), stamp(id, ""))).collect()
     }
 
-    fn pinned(ids: &[&str]) -> Checkpoint {
-        all_marks(&tables(ids)).into_iter().collect()
+    fn began(ids: &[&str]) -> Checkpoint {
+        all_entries(&tables(ids)).into_iter().collect()
     }
 
     #[test]
     fn table_added_without_a_pin_is_a_gap() {
-        let lanes = [pinned(&["1", "2"]), pinned(&["1", "2"])];
-        assert_eq!(missing_marks(&lanes, &tables(&["2", "1"])).unwrap(), []);
-        assert_eq!(missing_marks(&lanes, &tables(&["1"])).unwrap(), [], "a dropped table is not a gap");
-        let error = missing_marks(&lanes, &tables(&["1", "2", "3"])).unwrap_err();
+        let lanes = [began(&["1", "2"]), began(&["1", "2"])];
+        assert_eq!(missing_entries(&lanes, &tables(&["2", "1"])).unwrap(), []);
+        assert_eq!(missing_entries(&lanes, &tables(&["1"])).unwrap(), [], "a dropped table is not a gap");
+        let error = missing_entries(&lanes, &tables(&["1", "2", "3"])).unwrap_err();
         assert!(error.fault() == Fault::PositionLost && error.to_string().contains("public.t3"), "{error}");
         let anew = vec![(String::new(), stamp("9", ""))];
-        assert_eq!(missing_marks(&[pinned(&["1"])], &anew).unwrap_err().fault(), Fault::PositionLost);
+        assert_eq!(missing_entries(&[began(&["1"])], &anew).unwrap_err().fault(), Fault::PositionLost);
     }
 
     #[test]
     fn tables_pinned_without_marks_are_recorded_as_complete() {
         let old: Checkpoint = [(WalkId::Snapshot(1).id(), Position::End)].into_iter().collect();
-        let upto = missing_marks(&[old.clone(), pinned(&["1"])], &tables(&["1"])).unwrap();
+        let upto = missing_entries(&[old.clone(), began(&["1"])], &tables(&["1"])).unwrap();
         assert_eq!(
             upto,
             [(CheckpointEntry::Table("").id(), Position::End), (CheckpointEntry::Table("1").id(), Position::End)]
         );
-        assert_eq!(missing_marks(&[old], &tables(&[])).unwrap(), [], "this source has no separate tables");
+        assert_eq!(missing_entries(&[old], &tables(&[])).unwrap(), [], "this source has no separate tables");
         let now = vec![("public.t1".to_owned(), stamp("1", "a"))];
-        let upto = missing_marks(&[pinned(&["1"])], &now).unwrap();
+        let upto = missing_entries(&[began(&["1"])], &now).unwrap();
         assert_eq!(upto, [(CheckpointEntry::Table("1").id(), Position::at("a"))], "the fingerprint was unknown");
     }
 
     #[test]
     fn only_a_table_altered_outside_the_stream_is_a_gap() {
         let of = |fingerprint| vec![("public.t".to_owned(), stamp("1", fingerprint))];
-        let lanes = [all_marks(&of("a")).into_iter().collect::<Checkpoint>()];
-        assert_eq!(missing_marks(&lanes, &of("a")).unwrap(), []);
-        assert_eq!(missing_marks(&lanes, &of("ab")).unwrap(), [(CheckpointEntry::Table("1").id(), Position::at("ab"))]);
-        assert_eq!(missing_marks(&lanes, &of("b")).unwrap_err().fault(), Fault::PositionLost);
+        let lanes = [all_entries(&of("a")).into_iter().collect::<Checkpoint>()];
+        assert_eq!(missing_entries(&lanes, &of("a")).unwrap(), []);
+        assert_eq!(
+            missing_entries(&lanes, &of("ab")).unwrap(),
+            [(CheckpointEntry::Table("1").id(), Position::at("ab"))]
+        );
+        assert_eq!(missing_entries(&lanes, &of("b")).unwrap_err().fault(), Fault::PositionLost);
     }
 }

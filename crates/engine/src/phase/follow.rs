@@ -130,8 +130,8 @@ impl<'p> SideTasks<'p> {
     /// Prepares the tasks that run beside the tail, and starts the resync if `plan` has one.
     fn new(claimed: &ClaimedLanes<'p>, handoff: &'p Handoff, plan: &Plan, requester: Option<RepairRequest>) -> Self {
         let frontier = claimed.dispatcher.frontier().checkpoint();
-        let is_marked = frontier.names(&CheckpointEntry::Table("").id());
-        let tables = Box::pin(covered_tables::read_after_pause(claimed.pipeline, is_marked));
+        let has_entries = frontier.names(&CheckpointEntry::Table("").id());
+        let tables = Box::pin(covered_tables::read_after_pause(claimed.pipeline, has_entries));
         let (comparer, consistency) = if let Plan::Resync { generation } = *plan {
             let (state, reason) = Phase::of_resync(generation);
             claimed.set_phase(state, reason);
@@ -271,12 +271,12 @@ async fn resync_first(claimed: &mut ClaimedLanes<'_>) -> Result<Plan> {
     let (state, reason) = Phase::of_resync(generation);
     claimed.set_phase(state, reason);
     claimed.signals.read_ahead.set_consistent(false);
-    report::consistency(pipeline.settings.stream.as_str(), false);
+    report::consistency(pipeline.settings.id.as_str(), false);
     let walk = WalkId::Snapshot(generation);
     let mut upto = vec![(walk.id(), Position::Start), (WalkId::Sweep(generation).id(), Position::Start)];
-    upto.extend(snapshot::range_marks(walk, &pipeline.source_store.ranges(1).await?));
+    upto.extend(snapshot::range_entries(walk, &pipeline.source_store.ranges(1).await?));
     let forget = [WalkId::Snapshot(last).id(), WalkId::Sweep(last).id(), CheckpointEntry::Settled(last).id()];
-    claimed.mark(&forget, &upto).await?;
+    claimed.edit_checkpoint(&forget, &upto).await?;
     Ok(Plan::Resync { generation })
 }
 
@@ -288,12 +288,12 @@ fn forget_ended(claimed: &mut ClaimedLanes<'_>) -> Result<()> {
     let (frontier, routed) = (claimed.dispatcher.frontier().checkpoint(), claimed.dispatcher.routed());
     let ended = &claimed.ended;
     let step = claimed.pipeline.status.update(|status| ended.next(frontier, routed, &status.head));
-    step.map_or(Ok(()), |step| claimed.dispatcher.mark(&step.forget, &step.upto).map(drop))
+    step.map_or(Ok(()), |step| claimed.dispatcher.edit_checkpoint(&step.forget, &step.upto).map(drop))
 }
 
 /// Reports a finished comparison and its repairs.
 fn report_comparison(claimed: &ClaimedLanes<'_>, tally: &Tally) {
-    report::compared(claimed.pipeline.settings.stream.as_str(), tally);
+    report::compared(claimed.pipeline.settings.id.as_str(), tally);
     claimed.pipeline.status.update(|status| status.repaired += tally.repaired());
 }
 
@@ -312,7 +312,7 @@ fn finish_resync(
     let tally = tally?;
     report_comparison(claimed, &tally);
     if generation > 1 {
-        report::kept(claimed.pipeline.settings.stream.as_str(), tally.kept);
+        report::kept(claimed.pipeline.settings.id.as_str(), tally.kept);
     }
     Ok(())
 }
@@ -328,10 +328,11 @@ fn record_consistent(claimed: &mut ClaimedLanes<'_>, consistency: &mut Consisten
         *consistency = Consistency::NeedsHead;
         return Ok(());
     }
-    // The mark tells later sessions that lanes may no longer read rows ahead of the tail.
-    let mark = CheckpointEntry::Settled(plan::generation(std::slice::from_ref(frontier))).id();
-    let is_recorded = *frontier.get(&mark) == Position::End;
-    let seq = if is_recorded { None } else { Some(claimed.dispatcher.mark(&[], &[(mark, Position::End)])?) };
+    // The entry tells later sessions that lanes may no longer read rows ahead of the tail.
+    let entry = CheckpointEntry::Settled(plan::generation(std::slice::from_ref(frontier))).id();
+    let is_recorded = *frontier.get(&entry) == Position::End;
+    let seq =
+        if is_recorded { None } else { Some(claimed.dispatcher.edit_checkpoint(&[], &[(entry, Position::End)])?) };
     *consistency = Consistency::Recording(seq);
     Ok(())
 }
@@ -343,7 +344,7 @@ fn declare_consistent(claimed: &mut ClaimedLanes<'_>, consistency: &mut Consiste
         return false;
     }
     *consistency = Consistency::Done;
-    report::consistency(claimed.pipeline.settings.stream.as_str(), true);
+    report::consistency(claimed.pipeline.settings.id.as_str(), true);
     claimed.pipeline.status.update(|status| {
         status.consistent = true;
         status.is_settled = true;

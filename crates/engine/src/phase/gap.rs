@@ -32,7 +32,7 @@ impl ClaimedLanes<'_> {
     /// Reports a gap once, and shows it in the status.
     pub(crate) fn report_gap(&self, gap: &Gap) {
         if !gap.reported {
-            report::gap_opened(self.pipeline.settings.stream.as_str(), &gap.why);
+            report::gap_opened(self.pipeline.settings.id.as_str(), &gap.why);
         }
         self.pipeline.status.update(|status| {
             status.gaps += u64::from(!gap.reported);

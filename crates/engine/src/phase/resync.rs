@@ -91,8 +91,8 @@ impl<'a> Comparer<'a> {
         let mut ranges = resumed(sink, &checkpoint, sweep).await?;
         if sweep.ranges(&checkpoint).next().is_none() {
             ranges = swept_ranges(self.pipeline).await?;
-            let marks = ranges.iter().map(|(range, _)| (sweep.range(&range.name), Position::Start));
-            self.handoff.mark(Vec::new(), marks.collect()).await?;
+            let entries = ranges.iter().map(|(range, _)| (sweep.range(&range.name), Position::Start));
+            self.handoff.edit_checkpoint(Vec::new(), entries.collect()).await?;
         }
         self.walk_sink(Some(sweep), ranges).await?;
         self.finish(sweep, &checkpoint).await?;
@@ -108,7 +108,7 @@ impl<'a> Comparer<'a> {
         let ranges = all_ranges(self.source.as_ref()).await?;
         self.walk_source(None, ranges, &mut |_| Ok(())).await?;
         // The operator will look at the sink next, so everything must be durable before the answer.
-        self.handoff.mark(Vec::new(), Vec::new()).await?;
+        self.handoff.edit_checkpoint(Vec::new(), Vec::new()).await?;
         Ok(self.tally)
     }
 
@@ -166,7 +166,7 @@ impl<'a> Comparer<'a> {
             }
             self.write(rows, table).await?;
             if let Some(walk) = walk {
-                self.handoff.mark(Vec::new(), vec![(walk.range(&range.name), after.clone())]).await?;
+                self.handoff.edit_checkpoint(Vec::new(), vec![(walk.range(&range.name), after.clone())]).await?;
             }
         }
         self.pipeline.status.update(|status| status.walk.ranges_done += 1);
@@ -307,7 +307,7 @@ impl<'a> Comparer<'a> {
 
     async fn finish(&self, walk: WalkId, checkpoint: &Checkpoint) -> Result<()> {
         let names = walk.ranges(checkpoint).map(|(name, _)| walk.range(name)).collect();
-        self.handoff.mark(names, vec![(walk.id(), Position::End)]).await
+        self.handoff.edit_checkpoint(names, vec![(walk.id(), Position::End)]).await
     }
 }
 

@@ -30,7 +30,7 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, generation: u64) -> Resu
     copy(claimed, walk, &store, &mut |_| Ok(())).await?;
     finish(claimed, walk, &[CheckpointEntry::Loaded.id()]).await?;
     let walk = claimed.pipeline.status.get().walk;
-    report::loaded(claimed.pipeline.settings.stream.as_str(), walk.rows, walk.bytes);
+    report::loaded(claimed.pipeline.settings.id.as_str(), walk.rows, walk.bytes);
     Ok(())
 }
 
@@ -46,16 +46,16 @@ pub(crate) async fn view(pipeline: &Pipeline) -> Result<(Arc<dyn Store>, bool)> 
 }
 
 /// Returns a checkpoint entry for each of `ranges`, with the position `Start`.
-pub(crate) fn range_marks(walk: WalkId, ranges: &[Range]) -> impl Iterator<Item = (PartitionId, Position)> {
+pub(crate) fn range_entries(walk: WalkId, ranges: &[Range]) -> impl Iterator<Item = (PartitionId, Position)> {
     ranges.iter().map(move |range| (walk.range(&range.name), Position::Start))
 }
 
-/// Records a walk as finished in every lane's checkpoint. The same commit adds `marks` and removes the walk's ranges.
-pub(crate) async fn finish(claimed: &mut ClaimedLanes<'_>, walk: WalkId, marks: &[PartitionId]) -> Result<()> {
+/// Records a walk as finished in every lane's checkpoint. The same commit adds `entries` and removes the walk's ranges.
+pub(crate) async fn finish(claimed: &mut ClaimedLanes<'_>, walk: WalkId, entries: &[PartitionId]) -> Result<()> {
     let frontier = claimed.dispatcher.frontier().checkpoint();
     let forget: Vec<_> = walk.ranges(frontier).map(|(name, _)| walk.range(name)).collect();
-    let finished: Vec<_> = marks.iter().cloned().chain([walk.id()]).map(|mark| (mark, Position::End)).collect();
-    claimed.mark(&forget, &finished).await
+    let finished: Vec<_> = entries.iter().cloned().chain([walk.id()]).map(|entry| (entry, Position::End)).collect();
+    claimed.edit_checkpoint(&forget, &finished).await
 }
 
 /// Copies every unfinished range of a walk from its position in the lanes' checkpoints. Calls `on_page` for each page.

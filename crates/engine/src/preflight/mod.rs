@@ -1,4 +1,4 @@
-//! Checks that the source and the destination belong together. The destination may hold data that this stream did not
+//! Checks that the source and the destination belong together. The destination may hold data that this pipeline did not
 //! write, and the source may no longer be the one that was copied.
 
 pub mod refusals;
@@ -19,11 +19,11 @@ use crate::report;
 /// What a refusal says was attempted.
 const OPEN: &str = "open the destination";
 pub(crate) const UPDATE: &str = "update the replica";
-/// LIMIT: the page size, in bytes, with which [`has_rows`] skips over rows outside the stream's scope.
+/// LIMIT: the page size, in bytes, with which [`has_rows`] skips over rows outside the pipeline's scope.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// Returns whether the destination holds data that this stream did not write. Without `force`, such data is an error.
-/// With `snapshot: diff` and without `force`, an older state of the source counts as the stream's own data.
+/// Returns whether the destination holds data that this pipeline did not write. Without `force`, such data is an error.
+/// With `snapshot: diff` and without `force`, an older state of the source counts as the pipeline's own data.
 pub(crate) async fn holds_data(pipeline: &Pipeline) -> Result<bool> {
     let settings = &pipeline.settings;
     if settings.permissions.starts_with_diff && !settings.permissions.force {
@@ -32,15 +32,15 @@ pub(crate) async fn holds_data(pipeline: &Pipeline) -> Result<bool> {
     }
     let Some(range) = first_range_with_rows(pipeline.sink_store.as_ref()).await? else { return Ok(false) };
     let admitted = pipeline.admit(OPEN, Fact::ForeignData(range.table.name.clone()));
-    if admitted.is_err() && pipeline.sink.inspect(&settings.stream).await?.is_some() {
+    if admitted.is_err() && pipeline.sink.inspect(&settings.id).await?.is_some() {
         return Err(Error::transient("cannot open the destination: another process began to fill it in the meantime"));
     }
     admitted?;
-    report::written_over(settings.stream.as_str());
+    report::written_over(settings.id.as_str());
     Ok(true)
 }
 
-/// Checks both sides before the first claim of a stream, so that a refused pipeline leaves no record. Returns the
+/// Checks both sides before the first claim of a pipeline, so that a refused pipeline leaves no record. Returns the
 /// result of [`holds_data`].
 pub(crate) async fn before_first_claim(pipeline: &Pipeline) -> Result<bool> {
     let foreign = holds_data(pipeline).await?;
@@ -67,7 +67,7 @@ pub(crate) async fn lanes(pipeline: &Pipeline, record: Option<&PipelineRecord>) 
         fit = fit => fit,
         () = pipeline.clock.sleep(pipeline.settings.timing.limits.facts) => Err(Error::transient("the source is silent")),
     };
-    report::lane_count(pipeline.settings.stream.as_str(), recorded, wanted, fit.as_ref().err());
+    report::lane_count(pipeline.settings.id.as_str(), recorded, wanted, fit.as_ref().err());
     Ok(if fit.is_ok() { wanted } else { recorded })
 }
 
@@ -77,7 +77,8 @@ pub(crate) async fn is_seeded(pipeline: &Pipeline) -> Result<bool> {
 }
 
 /// Compares a sample of both sides, if the first copy starts from existing data. Fails if the destination does not hold
-/// an older state of the source. Call this before the claim. After the claim, the data would count as the stream's own.
+/// an older state of the source. Call this before the claim. After the claim, the data would count as the pipeline's
+/// own.
 pub(crate) async fn compare_seed(pipeline: &Pipeline) -> Result<Option<SampleComparison>> {
     if !is_seeded(pipeline).await? {
         return Ok(None);
@@ -99,8 +100,8 @@ pub(crate) async fn compare_seed(pipeline: &Pipeline) -> Result<Option<SampleCom
 /// copy (generation 1) that `force` allows to overwrite another program's data (`foreign`).
 pub(crate) fn needs_source_check(plan: &Plan, foreign: bool) -> bool {
     match plan {
-        Plan::Pin { generation, resync: true } | Plan::Resync { generation } => !foreign || *generation > 1,
-        Plan::Pin { resync: false, .. } | Plan::Load { .. } | Plan::Follow => false,
+        Plan::Begin { generation, resync: true } | Plan::Resync { generation } => !foreign || *generation > 1,
+        Plan::Begin { resync: false, .. } | Plan::Load { .. } | Plan::Follow => false,
     }
 }
 
@@ -112,7 +113,7 @@ pub(crate) fn needs_source_check(plan: &Plan, foreign: bool) -> bool {
 /// this function first.
 pub(crate) async fn refuse_empty_or_other_source(pipeline: &Pipeline) -> Result<()> {
     let needs_record = pipeline.source_identity.is_some() && pipeline.converter.identity_key().is_none();
-    let record = if needs_record { pipeline.sink.inspect(&pipeline.settings.stream).await? } else { None };
+    let record = if needs_record { pipeline.sink.inspect(&pipeline.settings.id).await? } else { None };
     let is_same = refuse_other_source(pipeline, record.as_ref()).await?;
     if is_same
         || pipeline.settings.mode == Mode::Overlay
@@ -124,7 +125,7 @@ pub(crate) async fn refuse_empty_or_other_source(pipeline: &Pipeline) -> Result<
     pipeline.admit(UPDATE, Fact::EmptySource)
 }
 
-/// Fails if the source is not the one that was copied. `record` is the sink's record of the stream.
+/// Fails if the source is not the one that was copied. `record` is the sink's record of the pipeline.
 ///
 /// Returns true if the source needs no further check: both sides hold the same cluster, or the operator allows
 /// replacing the copy, or the source is a past state from a journal. Otherwise returns false.
@@ -165,8 +166,8 @@ async fn is_same_cluster(pipeline: &Pipeline, key: &'static [u8]) -> Result<bool
     Ok(false)
 }
 
-/// Returns the checkpoint mark that records the source's identity.
-pub(crate) async fn mark(pipeline: &Pipeline) -> Result<Option<(PartitionId, Position)>> {
+/// Returns the checkpoint entry that records the source's identity.
+pub(crate) async fn source_entry(pipeline: &Pipeline) -> Result<Option<(PartitionId, Position)>> {
     Ok(identity(pipeline).await?.map(|identity| (plan::source(&identity), Position::End)))
 }
 
@@ -179,7 +180,7 @@ async fn identity(pipeline: &Pipeline) -> Result<Option<String>> {
     }
 }
 
-/// Returns whether a store has a row within the stream's scope.
+/// Returns whether a store has a row within the pipeline's scope.
 async fn holds_any(store: &dyn Store) -> Result<bool> {
     Ok(first_range_with_rows(store).await?.is_some())
 }
@@ -193,7 +194,7 @@ async fn first_range_with_rows(store: &dyn Store) -> Result<Option<Range>> {
     Ok(None)
 }
 
-/// Returns whether a range of a store has a row within the stream's scope.
+/// Returns whether a range of a store has a row within the pipeline's scope.
 pub async fn has_rows(store: &dyn Store, range: &Range) -> Result<bool> {
     // Start with one row, which is nearly always enough.
     let mut pages = Pages::new(store, range, 1);

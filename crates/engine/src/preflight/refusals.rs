@@ -20,7 +20,7 @@ pub struct Refusals {
 }
 
 /// Runs every check that a session runs before it writes, and returns all refusals. `record` is the sink's record of
-/// the stream.
+/// the pipeline.
 pub async fn refusals(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> Refusals {
     let mut found = Refusals::default();
     let foreign = match record {
@@ -30,7 +30,7 @@ pub async fn refusals(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> R
     let settings = &pipeline.settings;
     let lanes = record.map_or_else(|| vec![Checkpoint::default()], PipelineRecord::checkpoints);
     let mut plan = plan::plan(&lanes, &settings.scope.extent, false, foreign);
-    if let Plan::Pin { resync: resync @ false, .. } = &mut plan {
+    if let Plan::Begin { resync: resync @ false, .. } = &mut plan {
         *resync = ok_or_record(&mut found.sink, preflight::is_seeded(pipeline).await).unwrap_or_default();
         if let (true, None, Ok(Some(sample))) = (*resync, record, preflight::compare_seed(pipeline).await)
             && sample != SampleComparison::default()
@@ -38,7 +38,7 @@ pub async fn refusals(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> R
             found.sink.push(Finding::note(sample.to_string()));
         }
     }
-    if matches!(plan, Plan::Pin { generation: 1, .. }) {
+    if matches!(plan, Plan::Begin { generation: 1, .. }) {
         ok_or_record(&mut found.source, pipeline.source_store.begin().await);
     }
     if preflight::needs_source_check(&plan, foreign) {
@@ -49,7 +49,7 @@ pub async fn refusals(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> R
     }
     let Some(tables) = ok_or_record(&mut found.source, pipeline.source_store.tables().await) else { return found };
     let claim = Claim {
-        stream: settings.stream.clone(),
+        pipeline: settings.id.clone(),
         lane: 0,
         owner: settings.owner.clone(),
         scope: settings.scope.clone(),
@@ -57,7 +57,7 @@ pub async fn refusals(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> R
         seen_commit: None,
         foreign,
     };
-    let first = matches!(plan, Plan::Pin { resync: false, .. } | Plan::Load { .. });
+    let first = matches!(plan, Plan::Begin { resync: false, .. } | Plan::Load { .. });
     if let Some(refused) = ok_or_record(
         &mut found.sink,
         pipeline.sink.preflight(&claim, pipeline.converter.sink_tables(&tables), first).await,

@@ -10,7 +10,7 @@ use crate::rng::Rng;
 
 const SITES: [Site; 12] = [
     Site::Head,
-    Site::Pin,
+    Site::SnapshotPosition,
     Site::Tail,
     Site::Next,
     Site::Release,
@@ -18,7 +18,7 @@ const SITES: [Site; 12] = [
     Site::Get,
     Site::Inspect,
     Site::Claim,
-    Site::Heartbeat,
+    Site::Keepalive,
     Site::Stage,
     Site::Commit,
 ];

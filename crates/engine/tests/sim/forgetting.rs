@@ -16,9 +16,9 @@ fn put_all(run: &Run, value: &str) {
 /// Counts the lanes that know a partition, and those with a mark that they are forgetting it.
 fn named(run: &Run, partition: &PartitionId) -> (usize, usize) {
     let record = run.sink.record(&PipelineId::new("simulated")).unwrap();
-    let mark = PartitionId::new(format!("!over/{partition}"));
+    let entry = PartitionId::new(format!("!over/{partition}"));
     let count = |name: &PartitionId| record.lanes.iter().filter(|lane| lane.checkpoint.names(name)).count();
-    (count(partition), count(&mark))
+    (count(partition), count(&entry))
 }
 
 /// Splits the first shard. Returns once the lanes know its children and the source no longer lists it.

@@ -42,7 +42,7 @@ struct Lane {
 pub struct Oracle {
     world: World,
     sink: MemorySink,
-    stream: PipelineId,
+    pipeline: PipelineId,
     router: Router,
     extent: String,
     tables: Vec<String>,
@@ -72,7 +72,7 @@ impl Oracle {
     pub fn new(
         world: &World,
         sink: &MemorySink,
-        stream: &PipelineId,
+        pipeline: &PipelineId,
         lanes: u16,
         extent: &str,
         tables: &[&str],
@@ -80,7 +80,7 @@ impl Oracle {
         Self {
             world: world.clone(),
             sink: sink.clone(),
-            stream: stream.clone(),
+            pipeline: pipeline.clone(),
             router: Router::new(lanes),
             extent: extent.to_owned(),
             tables: tables.iter().map(|name| (*name).to_owned()).collect(),
@@ -100,7 +100,7 @@ impl Oracle {
     /// Call after the source was restored.
     pub fn forget_source(&mut self, new_lineage: bool) {
         self.forget();
-        self.durable = self.sink.record(&self.stream).map(|record| record.frontier()).unwrap_or_default();
+        self.durable = self.sink.record(&self.pipeline).map(|record| record.frontier()).unwrap_or_default();
         self.stale = (!new_lineage).then(|| self.generation());
     }
 
@@ -110,7 +110,7 @@ impl Oracle {
         drop(self.sink.landed());
         self.mirror = self.sink.rows().into_iter().map(|((table, key), body)| (self.row(&table, &key), body)).collect();
         self.seen.clear();
-        let record = self.sink.record(&self.stream);
+        let record = self.sink.record(&self.pipeline);
         for (number, lane) in self.lanes.iter_mut().enumerate() {
             let stands = record.as_ref().and_then(|record| record.lanes.get(number)).cloned().unwrap_or_default();
             let generation = plan::generation(std::slice::from_ref(&stands.checkpoint));

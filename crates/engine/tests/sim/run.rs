@@ -16,7 +16,7 @@ use driftless_engine::diff::tally::Tally;
 use driftless_engine::mode::Mode;
 use driftless_engine::pipeline::{Pipeline, RepairRequest, Settings};
 use driftless_engine::plan;
-use driftless_engine::status::{Phase, Shared, Status};
+use driftless_engine::status::{Phase, Status, StatusHandle};
 use driftless_testkit::memory::{Backup, Body, MemorySink, SinkBackup, World, converter};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -111,7 +111,7 @@ impl Shape {
 struct Process {
     pid: Pid,
     owner: &'static str,
-    status: Shared,
+    status: StatusHandle,
     stop: CancellationToken,
     repairs: mpsc::Sender<RepairRequest>,
     exit: Arc<Mutex<Option<Outcome<()>>>>,
@@ -159,7 +159,7 @@ pub struct Run {
     pub oracle: Oracle,
     pub shape: Shape,
     pub rng: Rng,
-    stream: PipelineId,
+    id: PipelineId,
     faults_on: Arc<AtomicBool>,
     writer: Writer,
     processes: Vec<Process>,
@@ -222,8 +222,8 @@ impl Run {
         let faults_on = Arc::new(AtomicBool::new(true));
         world.plan(Swarm::new(&mut rng, &faults_on));
         sink.plan(Swarm::new(&mut rng, &faults_on));
-        let stream = PipelineId::new("simulated");
-        let oracle = Oracle::new(&world, &sink, &stream, shape.lanes, EXTENT, &shape.tables);
+        let id = PipelineId::new("simulated");
+        let oracle = Oracle::new(&world, &sink, &id, shape.lanes, EXTENT, &shape.tables);
         let mut run = Self {
             world,
             sink,
@@ -231,7 +231,7 @@ impl Run {
             oracle,
             shape,
             rng,
-            stream,
+            id,
             faults_on,
             writer,
             processes: vec![],
@@ -294,7 +294,7 @@ impl Run {
 
     /// Checks the processes, the source and the sink.
     pub fn look(&mut self) -> Result<(), String> {
-        let record = self.sink.record(&self.stream);
+        let record = self.sink.record(&self.id);
         let epoch = record.as_ref().and_then(|record| record.lanes.iter().map(|lane| lane.epoch).max());
         let is_recorded = || record.as_ref().is_some_and(|record| plan::was_consistent(&record.checkpoints()));
         self.oracle.look()?;
@@ -374,10 +374,10 @@ impl Run {
         let scope = Scope { layout: "memory".into(), extent: EXTENT.into(), lanes: self.shape.lanes, history: None };
         let stop = CancellationToken::new();
         let (repairs, mut requests) = mpsc::channel(1);
-        let status = Shared::new(self.stream.as_str());
+        let status = StatusHandle::new(self.id.as_str());
         let pipeline = Pipeline {
             settings: Settings {
-                stream: self.stream.clone(),
+                id: self.id.clone(),
                 owner: Owner(owner.into()),
                 scope,
                 memory: 128 << 10,
@@ -713,7 +713,7 @@ impl Run {
             return false;
         }
         let [process] = &self.processes[..] else { return false };
-        let epoch = self.sink.record(&self.stream).and_then(|record| record.lanes.iter().map(|lane| lane.epoch).max());
+        let epoch = self.sink.record(&self.id).and_then(|record| record.lanes.iter().map(|lane| lane.epoch).max());
         let follows =
             |status: &mut Status| status.consistent && status.phase == Phase::Following && Some(status.epoch) == epoch;
         if !process.status.update(follows) {

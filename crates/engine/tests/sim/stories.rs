@@ -112,8 +112,8 @@ fn late_duplicate_of_a_commit_changes_nothing() {
     run.quiet().unwrap();
 }
 
-/// It takes a minute to stage one transaction, and the standby sees that the owner is at work. Then the owner is
-/// suspended, and the standby takes over ten seconds later.
+/// It takes a minute to stage one transaction, and the passive process sees that the owner is at work. Then the owner
+/// is suspended, and the passive process takes over ten seconds later.
 #[test]
 fn staging_owner_keeps_its_lanes_until_it_is_suspended() {
     let mut run = Run::story(1, 1);
@@ -122,7 +122,7 @@ fn staging_owner_keeps_its_lanes_until_it_is_suspended() {
     run.until_equal();
     let waiting = run.start("second", false);
     run.until("the second process is standing by", |run| {
-        run.status(waiting).is_some_and(|status| status.phase == Phase::Standby)
+        run.status(waiting).is_some_and(|status| status.phase == Phase::Passive)
     });
     run.sink.plan(script(&[(Site::Stage, Outcome::Hold)]));
     run.world.transact(
@@ -134,15 +134,15 @@ fn staging_owner_keeps_its_lanes_until_it_is_suspended() {
     run.until("a minute has passed", |run| run.machine.clock.now() >= begun + Duration::from_secs(60));
     let record = run.sink.record(&PipelineId::new("simulated")).unwrap();
     assert!(
-        record.lanes[0].number <= number + 1 && record.lanes[0].heartbeat > 10,
+        record.lanes[0].number <= number + 1 && record.lanes[0].keepalive > 10,
         "the owner must stage all the time: {record:?}"
     );
     assert_eq!(epoch(&run), before, "no process must take over");
     run.freeze_one(owner, true);
     let stopped = run.machine.clock.now();
-    run.until("the standby has taken over", |run| epoch(run) > before);
+    run.until("the passive process has taken over", |run| epoch(run) > before);
     let took = run.machine.clock.now() - stopped;
-    // The last heartbeat was up to two and a half seconds old.
+    // The last keepalive was up to two and a half seconds old.
     assert!(took > Duration::from_secs(7) && took < Duration::from_secs(13), "{took:?}");
     run.sink.release_held();
     run.kill(owner);
@@ -157,10 +157,12 @@ fn a_crash_between_the_pins_of_two_lanes_pins_again() {
     (0..20).for_each(|n| put(&run, &format!("/old/{n}"), "v"));
     run.sink.plan(script(&[(Site::Commit, Outcome::Go), (Site::Commit, Outcome::Hold)]));
     let pid = run.start("first", false);
-    let pin = PartitionId::new("!snapshot/1");
+    let snapshot_position = PartitionId::new("!snapshot/1");
     run.until("one lane is pinned and the other is not", |run| {
         let record = run.sink.record(&PipelineId::new("simulated"));
-        record.is_some_and(|record| record.lanes.iter().filter(|lane| lane.checkpoint.names(&pin)).count() == 1)
+        record.is_some_and(|record| {
+            record.lanes.iter().filter(|lane| lane.checkpoint.names(&snapshot_position)).count() == 1
+        })
     });
     run.kill(pid);
     run.sink.plan(script(&[]));
@@ -270,7 +272,7 @@ fn gap_is_resynced_even_if_the_old_position_works_again() {
     run.kill(pid);
     let backup = run.world.backup();
     run.trim();
-    run.world.plan(script(&[(Site::Pin, Outcome::Hold)]));
+    run.world.plan(script(&[(Site::SnapshotPosition, Outcome::Hold)]));
     let pid = run.start("first", false);
     let scope = plan::scope("everything");
     run.until("the stream's record shows the gap", |run| {
@@ -286,8 +288,8 @@ fn gap_is_resynced_even_if_the_old_position_works_again() {
     assert_eq!((run.report.gaps, run.oracle.generation()), (1, 2));
 }
 
-/// The owner is suspended (SIGSTOP) during a commit. The standby waits ten seconds and takes over. Then the first
-/// process resumes.
+/// The owner is suspended (SIGSTOP) during a commit. The passive process waits ten seconds and takes over. Then the
+/// first process resumes.
 #[test]
 fn suspended_owner_is_fenced_when_it_resumes() {
     let mut run = Run::story(2, 1);
@@ -300,8 +302,8 @@ fn suspended_owner_is_fenced_when_it_resumes() {
     }
     run.freeze_one(first, true);
     let second = run.start("second", false);
-    let stands_by = |run: &mut Run| run.status(second).is_some_and(|status| status.phase == Phase::Standby);
-    run.until("the second process is standing by", stands_by);
+    let is_passive = |run: &mut Run| run.status(second).is_some_and(|status| status.phase == Phase::Passive);
+    run.until("the second process is standing by", is_passive);
     run.until("the second process has taken over", |run| run.status(second).is_some_and(|status| status.consistent));
     put(&run, "/k", "newer");
     run.until_equal();
@@ -314,16 +316,16 @@ fn suspended_owner_is_fenced_when_it_resumes() {
 
 /// Two pods run by mistake. One works and the other waits; they do not keep fencing each other.
 #[test]
-fn second_process_stands_by_until_the_first_dies() {
+fn second_process_is_passive_until_the_first_dies() {
     let mut run = Run::story(1, 1);
     let first = run.start("first", false);
     run.until_equal();
     let second = run.start("second", false);
     let begun = run.now();
     run.until("a minute has passed", |run| run.now() > begun + Duration::from_secs(60));
-    let standby = run.status(second).unwrap();
-    assert_eq!(standby.phase, Phase::Standby);
-    assert!(!standby.frontier.tail().is_empty(), "the status of a standby must show what the replica holds");
+    let passive = run.status(second).unwrap();
+    assert_eq!(passive.phase, Phase::Passive);
+    assert!(!passive.frontier.tail().is_empty(), "the status of a passive process must show what the replica holds");
     assert!(run.status(first).is_some_and(|status| status.consistent));
     run.kill(first);
     let died = run.now();
@@ -333,22 +335,22 @@ fn second_process_stands_by_until_the_first_dies() {
     run.quiet().unwrap();
 }
 
-/// The owner dies, and two standbys notice it at the same moment. One of them claims first. The other has never owned
-/// the stream, so it has no reason to end, and waits again.
+/// The owner dies, and two passive processes notice it at the same moment. One of them claims first. The other has
+/// never owned the stream, so it has no reason to end, and waits again.
 #[test]
-fn one_standby_takes_over_and_the_other_keeps_waiting() {
+fn one_passive_takes_over_and_the_other_keeps_waiting() {
     let mut run = Run::story(2, 1);
     let first = run.start("first", false);
     run.until_equal();
     let others = [run.start("second", false), run.start("third", false)];
     let is = |run: &Run, pid, state| run.status(pid).is_some_and(|status| status.phase == state);
-    run.until("both processes are standing by", |run| others.iter().all(|pid| is(run, *pid, Phase::Standby)));
+    run.until("both processes are standing by", |run| others.iter().all(|pid| is(run, *pid, Phase::Passive)));
     run.sink.plan(Always(&[Site::Claim], Outcome::Slow(200)));
     run.kill(first);
     run.until("one process has taken over", |run| others.iter().any(|pid| is(run, *pid, Phase::Following)));
     let begun = run.now();
     run.until("a minute has passed", |run| run.now() > begun + Duration::from_secs(60));
-    for state in [Phase::Following, Phase::Standby] {
+    for state in [Phase::Following, Phase::Passive] {
         assert_eq!(others.iter().filter(|pid| is(&run, **pid, state)).count(), 1, "{state:?}");
     }
     run.sink.plan(script(&[]));

@@ -44,12 +44,12 @@ pub struct Cluster(Arc<Inner>);
 
 struct Inner {
     options: Options,
-    state: Mutex<State>,
+    state: Mutex<ConnectionState>,
     leases: LeaseCache,
 }
 
 #[derive(Default)]
-struct State {
+struct ConnectionState {
     live: Option<Connection>,
     /// The index of the peer to try first.
     next: usize,
@@ -213,7 +213,7 @@ impl Cluster {
         replaced
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ConnectionState> {
         self.0.state.lock()
     }
 

@@ -38,7 +38,7 @@ fn open(settings: &EtcdSettings, pipeline: &PipelineOptions<'_>, side: Side) -> 
     let missing = || Error::config("cannot open `dst`: the source topic's keys have no prefix; set `prefix` in `dst`");
     let prefix = prefix.ok_or_else(missing)?;
     let options = Options {
-        stream: pipeline.name.to_owned(),
+        pipeline: pipeline.name.to_owned(),
         role: if side == Side::Source { Role::Source } else { Role::Sink },
         prefix: prefix.to_owned(),
         journaled: pipeline.journaled,

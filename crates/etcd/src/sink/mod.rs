@@ -1,4 +1,4 @@
-//! The control side of a destination: reads and changes the records of streams, in one transaction each.
+//! The control side of a destination: reads and changes the records of pipelines, in one transaction each.
 //! [`driftless_core::conditional`] decides how a record must change.
 //!
 //! Nothing is created before the first claim: a prefix needs no preparation, and etcd has no tables. A commit writes
@@ -9,7 +9,7 @@ mod writer;
 
 use std::sync::Arc;
 
-use driftless_core::conditional::{Claimed, ConditionalSink, Neighbours, Records, StoredStream, Target};
+use driftless_core::conditional::{Claimed, ConditionalSink, Neighbours, Records, StoredPipeline, Target};
 use driftless_core::control::ControlStore;
 use driftless_core::convert::Largest;
 use driftless_core::error::Result;
@@ -24,7 +24,7 @@ use crate::grant::Grants;
 use crate::layout::Keys;
 use crate::lease_repair::RepairedTerm;
 use crate::ledger::{
-    Lane, LaneNames, Names, Own, SLOTS, {self},
+    LaneNames, Names, Own, SLOTS, StoredLane, {self},
 };
 use crate::limits::{MeasuredLimits, limits};
 use crate::read::ranges;
@@ -69,8 +69,8 @@ impl Records for Prefix {
 
     fn target(&self) -> Target<'_> {
         let options = self.cluster.options();
-        let (name, layout, stream) = (&options.prefix, options.layout, &options.stream);
-        Target { name, noun: "prefix", key: "prefix", layout, stream }
+        let (name, layout, pipeline) = (&options.prefix, options.layout, &options.pipeline);
+        Target { name, noun: "prefix", key: "prefix", layout, pipeline }
     }
 
     fn limits(&self) -> Limits {
@@ -82,11 +82,11 @@ impl Records for Prefix {
         if create { self.measured.learn(&self.cluster).await } else { Ok(()) }
     }
 
-    async fn read(&self, stream: &PipelineId) -> Result<Option<StoredStream<Own>>> {
-        let attempt = format!("read the record of pipeline {stream}");
-        let names = Names::new(stream);
+    async fn read(&self, pipeline: &PipelineId) -> Result<Option<StoredPipeline<Own>>> {
+        let attempt = format!("read the record of pipeline {pipeline}");
+        let names = Names::new(pipeline);
         let lanes = TxnOp::get(names.lanes(), Some(GetOptions::new().with_prefix()));
-        let txn = Txn::new().and_then([TxnOp::get(names.stream(), None), lanes]);
+        let txn = Txn::new().and_then([TxnOp::get(names.pipeline(), None), lanes]);
         let answer = self.cluster.ask(&attempt, |live| live.txn(txn.clone())).await?;
         let mut found = ranges(answer).into_iter();
         let mut next = || found.next().unwrap_or_default();
@@ -94,14 +94,14 @@ impl Records for Prefix {
         manifest.map(|manifest| names.read(&manifest, &lanes)).transpose().map_err(|error| error.during(&attempt))
     }
 
-    async fn neighbours(&self, stream: &PipelineId) -> Result<Neighbours<i64>> {
+    async fn neighbours(&self, pipeline: &PipelineId) -> Result<Neighbours<i64>> {
         let attempt = "read the records of all pipelines";
-        let asked = self.cluster.ask(attempt, |live| live.get(ledger::streams(), GetOptions::new().with_prefix()));
+        let asked = self.cluster.ask(attempt, |live| live.get(ledger::pipelines(), GetOptions::new().with_prefix()));
         let answer = asked.await?;
         let proof = answer.header().map_or(0, etcd_client::ResponseHeader::revision);
-        let (options, ours) = (self.cluster.options(), Names::new(stream).stream());
+        let (options, ours) = (self.cluster.options(), Names::new(pipeline).pipeline());
         let here = span(options.layout, &options.prefix);
-        let mut streams = Vec::new();
+        let mut pipelines = Vec::new();
 
         for row in answer.0.kvs.iter().filter(|row| row.key != ours) {
             let other = PipelineRecord::from_manifest(&row.value).map_err(|error| error.during(attempt))?;
@@ -109,11 +109,12 @@ impl Records for Prefix {
             let there = span(layout, &other.target);
             let before = |end: &[u8], first: &[u8]| end != b"\0" && end <= first;
             if !before(&here.1, &there.0) && !before(&there.1, &here.0) {
-                let name = row.key.strip_prefix(&ledger::streams()[..]).unwrap_or_default();
-                streams.push((percent_encoding::percent_decode(name).decode_utf8_lossy().into_owned(), other.foreign));
+                let name = row.key.strip_prefix(&ledger::pipelines()[..]).unwrap_or_default();
+                pipelines
+                    .push((percent_encoding::percent_decode(name).decode_utf8_lossy().into_owned(), other.foreign));
             }
         }
-        Ok(Neighbours { streams, proof })
+        Ok(Neighbours { pipelines, proof })
     }
 
     /// Always false: the checkpoint is in the same cluster as the data, so both are lost together.
@@ -121,40 +122,40 @@ impl Records for Prefix {
         false
     }
 
-    /// Claims a lane in one transaction. For a new stream, `alone` is the revision at which driftless checked that no
-    /// other stream writes to the same keys. Returns `None` if any stream was created or claimed after that check.
+    /// Claims a lane in one transaction. For a new pipeline, `alone` is the revision at which driftless checked that no
+    /// other pipeline writes to the same keys. Returns `None` if any pipeline was created or claimed after that check.
     async fn claim(
         self: &Arc<Self>,
         claim: &Claim,
         takeover: Takeover,
-        known: Option<StoredStream<Own>>,
+        known: Option<StoredPipeline<Own>>,
         alone: Option<i64>,
     ) -> Result<Option<Claimed<EtcdLane>>> {
-        let lane = Names::new(&claim.stream).lane(takeover.record.floor, claim.lane);
+        let lane = Names::new(&claim.pipeline).lane(takeover.record.floor, claim.lane);
         let txn = claim_txn(claim, &takeover, known.as_ref(), alone, &lane)?;
         let Some(answer) = self.cluster.write(&claim.to_string(), txn).await? else { return Ok(None) };
         let rows = ranges(answer).pop().unwrap_or_default();
-        let found = Lane::read(&lane, &rows).map_err(|error| error.during(claim))?;
+        let found = StoredLane::read(&lane, &rows).map_err(|error| error.during(claim))?;
         let (record, positions) = (found.record(), found.checkpoint.clone());
         Ok(Some(Claimed { record, positions, lane: EtcdLane::new(self, claim, lane, &found) }))
     }
 
-    async fn heartbeat(&self, stream: &PipelineId, lane: u16, known: &StoredStream<Own>) -> Result<()> {
+    async fn keepalive(&self, pipeline: &PipelineId, lane: u16, known: &StoredPipeline<Own>) -> Result<()> {
         let Some(found) = known.record.lanes.get(usize::from(lane)) else { return Ok(()) };
-        let names = Names::new(stream).lane(known.record.floor, lane);
+        let names = Names::new(pipeline).lane(known.record.floor, lane);
         let txn = Txn::new()
             .when([Compare::value(names.epoch(), CompareOp::Equal, ledger::text(found.epoch))])
-            .and_then([TxnOp::put(names.heartbeat(), format!("{} {}", found.epoch, found.heartbeat + 1), None)]);
-        self.cluster.write(&format!("send a heartbeat for lane {lane} of pipeline {stream}"), txn).await.map(drop)
+            .and_then([TxnOp::put(names.keepalive(), format!("{} {}", found.epoch, found.keepalive + 1), None)]);
+        self.cluster.write(&format!("send a keepalive for lane {lane} of pipeline {pipeline}"), txn).await.map(drop)
     }
 
-    async fn forget(&self, stream: &PipelineId, known: &StoredStream<Own>) -> Result<bool> {
-        let names = Names::new(stream);
+    async fn forget(&self, pipeline: &PipelineId, known: &StoredPipeline<Own>) -> Result<bool> {
+        let names = Names::new(pipeline);
         let lanes = TxnOp::delete(names.lanes(), Some(DeleteOptions::new().with_prefix()));
         let txn = Txn::new()
-            .when([Compare::mod_revision(names.stream(), CompareOp::Equal, known.own.revision)])
-            .and_then([TxnOp::delete(names.stream(), None), lanes]);
-        Ok(self.cluster.write(&format!("forget pipeline {stream}"), txn).await?.is_some())
+            .when([Compare::mod_revision(names.pipeline(), CompareOp::Equal, known.own.revision)])
+            .and_then([TxnOp::delete(names.pipeline(), None), lanes]);
+        Ok(self.cluster.write(&format!("forget pipeline {pipeline}"), txn).await?.is_some())
     }
 
     async fn create_tables(&self, _: &[Arc<Table>]) -> Result<()> {
@@ -170,18 +171,18 @@ impl Records for Prefix {
 fn claim_txn(
     claim: &Claim,
     takeover: &Takeover,
-    known: Option<&StoredStream<Own>>,
+    known: Option<&StoredPipeline<Own>>,
     alone: Option<i64>,
 
     lane: &LaneNames,
 ) -> Result<Txn> {
-    let names = Names::new(&claim.stream);
+    let names = Names::new(&claim.pipeline);
     let mut compares = vec![match known {
-        None => Compare::version(names.stream(), CompareOp::Equal, 0),
-        Some(known) => Compare::mod_revision(names.stream(), CompareOp::Equal, known.own.revision),
+        None => Compare::version(names.pipeline(), CompareOp::Equal, 0),
+        Some(known) => Compare::mod_revision(names.pipeline(), CompareOp::Equal, known.own.revision),
     }];
-    // This condition holds only if no stream was created or claimed after `revision`.
-    let unchanged = |revision| Compare::mod_revision(ledger::streams(), CompareOp::Less, revision + 1).with_prefix();
+    // This condition holds only if no pipeline was created or claimed after `revision`.
+    let unchanged = |revision| Compare::mod_revision(ledger::pipelines(), CompareOp::Less, revision + 1).with_prefix();
     compares.extend(alone.map(unchanged));
     if let Some((known, number)) = known.zip(claim.seen_commit)
         && known.record.lanes.get(usize::from(claim.lane)).is_some_and(|lane| lane.epoch > 0)
@@ -189,7 +190,7 @@ fn claim_txn(
         let idle = names.lane(known.record.floor, claim.lane);
         compares.push(Compare::value(idle.number(), CompareOp::Equal, ledger::text(number)));
     }
-    let mut ops = vec![TxnOp::put(names.stream(), takeover.record.manifest(), None)];
+    let mut ops = vec![TxnOp::put(names.pipeline(), takeover.record.manifest(), None)];
     if let Some(known) = known.filter(|_| takeover.resets) {
         let old = [&names.lanes()[..], format!("{}/", known.record.floor).as_bytes()].concat();
         ops.push(TxnOp::delete(old, Some(DeleteOptions::new().with_prefix())));

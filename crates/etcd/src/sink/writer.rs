@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use driftless_core::conditional::{Answer, Lane};
+use driftless_core::conditional::{Answer, LaneCommits};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, Claim, Commit, Op, PipelineId, shown};
 use driftless_core::timing::wall_clock;
@@ -33,7 +33,7 @@ const ATTEMPT: &str = "send a transaction";
 /// Sends the commits of one lane, under the epoch of one claim.
 pub struct EtcdLane {
     prefix: Arc<Prefix>,
-    stream: PipelineId,
+    pipeline: PipelineId,
     names: LaneNames,
     epoch: u64,
     create_revision: i64,
@@ -41,7 +41,7 @@ pub struct EtcdLane {
     repair_task: Mutex<JoinSet<()>>,
 }
 
-impl Lane for EtcdLane {
+impl LaneCommits for EtcdLane {
     type Positions = Checkpoint;
 
     fn positions_after(&self, before: &Checkpoint, commit: &Commit) -> Checkpoint {
@@ -71,10 +71,10 @@ impl Lane for EtcdLane {
 
 impl EtcdLane {
     /// Creates the writer of a lane that was just claimed. `found` is its record after the claim.
-    pub fn new(prefix: &Arc<Prefix>, claim: &Claim, names: LaneNames, found: &ledger::Lane) -> Self {
-        let (prefix, stream) = (Arc::clone(prefix), claim.stream.clone());
+    pub fn new(prefix: &Arc<Prefix>, claim: &Claim, names: LaneNames, found: &ledger::StoredLane) -> Self {
+        let (prefix, pipeline) = (Arc::clone(prefix), claim.pipeline.clone());
         let (epoch, create_revision) = (found.epoch, found.create_revision);
-        Self { prefix, stream, names, epoch, create_revision, repair_task: Mutex::default() }
+        Self { prefix, pipeline, names, epoch, create_revision, repair_task: Mutex::default() }
     }
 
     /// Sends a commit once. Returns `None` if one of its leases no longer exists; the next attempt uses new leases.
@@ -96,7 +96,7 @@ impl EtcdLane {
             // The clear does not fit into one transaction with the changes after it.
             match self.compare(commit.number, vec![folded.clear()]).await? {
                 Ok(Answer::Applied) => tracing::warn!(
-                    pipeline = self.stream.as_str(),
+                    pipeline = self.pipeline.as_str(),
                     "deleted the destination's items in a separate transaction, because the delete and the new items \
                      did not fit into one"
                 ),
@@ -146,7 +146,7 @@ impl EtcdLane {
         if rows.is_empty() {
             return Ok(Answer::Gone);
         }
-        let lane = ledger::Lane::read(&self.names, &rows)?;
+        let lane = ledger::StoredLane::read(&self.names, &rows)?;
         let is_ours = (lane.epoch, lane.create_revision) == (self.epoch, self.create_revision);
         Ok(if is_ours { Answer::At(lane.number) } else { Answer::Superseded })
     }

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use super::link::Link;
 use super::poll;
 use crate::options::AHEAD;
-use crate::read::Reader;
+use crate::read::KeyReader;
 
 /// The most revisions that etcd sends to a lagging watch in one batch.
 const SERVER_BATCH: i64 = 1_000;
@@ -65,7 +65,7 @@ impl ReadAhead {
     }
 
     /// Begins to open another watch if that helps. The stream reads `link`, and the server is at revision `newest`.
-    pub(super) fn consider(&mut self, now: Instant, reader: &Reader, link: &Link, newest: i64) {
+    pub(super) fn consider(&mut self, now: Instant, reader: &KeyReader, link: &Link, newest: i64) {
         if self.making.is_some() || self.links.len() >= AHEAD || now < self.paused_until {
             return;
         }

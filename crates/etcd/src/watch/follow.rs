@@ -31,12 +31,12 @@ use super::assemble::Update;
 use super::health::{Action, Health};
 use super::link::{Link, compacted, refused};
 use super::refresh::{Refresh, Rows};
-use super::shared::Shared;
+use super::shared::WatchState;
 use super::tail::reopen;
 use super::{ATTEMPT, poll};
 use crate::connect::lease::LeaseEnd;
 use crate::position;
-use crate::read::Reader;
+use crate::read::KeyReader;
 
 /// How often overdue leases are counted.
 const COUNT_EVERY: Duration = Duration::from_secs(1);
@@ -50,8 +50,8 @@ const DELETE: i32 = 1;
 
 /// Follows one cluster, starting at a given position.
 pub(super) struct Follower {
-    reader: Reader,
-    shared: Arc<Shared>,
+    reader: KeyReader,
+    shared: Arc<WatchState>,
     tail: u64,
     pool: Pool,
     out: mpsc::Sender<Result<Batch>>,
@@ -83,8 +83,8 @@ impl Follower {
     /// Starts the task that reads `link`, a watch that begins after the position `from`. `newest`: the cluster's newest
     /// revision. `partial`: the destination already has a part of the next transaction.
     pub(super) fn start(
-        reader: &Reader,
-        shared: &Arc<Shared>,
+        reader: &KeyReader,
+        shared: &Arc<WatchState>,
         pool: &Pool,
         link: Link,
         from: Position,
@@ -132,7 +132,7 @@ impl Follower {
     async fn follow(&mut self) -> Result<Infallible> {
         // Send the consumer a position at once, because the cluster may stay quiet forever.
         let start = self.base.clone();
-        self.current_batch().await.mark(start);
+        self.current_batch().await.resume_at(start);
         loop {
             self.step().await?;
         }
@@ -231,14 +231,14 @@ impl Follower {
         self.next_count = now + COUNT_EVERY;
         let overdue = self.refresh.due.overdue(now);
         self.shared.overdue(overdue);
-        gauge!(names::LEASES_OVERDUE, "pipeline" => self.reader.cluster.options().stream.clone()).set(overdue as f64);
+        gauge!(names::LEASES_OVERDUE, "pipeline" => self.reader.cluster.options().pipeline.clone()).set(overdue as f64);
     }
 
     async fn take(&mut self, update: Update) -> Result<()> {
         match update {
             Update::Created | Update::Alive => Ok(()),
             Update::Quiet(revision) => {
-                self.current_batch().await.mark(position::position(revision));
+                self.current_batch().await.resume_at(position::position(revision));
                 Ok(())
             }
             Update::Revisions(events, _) => self.events(events).await,
@@ -292,9 +292,9 @@ impl Follower {
 
     /// Opens another watch, at another peer if there is one.
     async fn reconnect(&mut self, why: &Error) -> Result<()> {
-        let stream = &self.reader.cluster.options().stream;
-        metrics::counter!(names::WATCHES_LOST, "pipeline" => stream.clone()).increment(1);
-        tracing::warn!(pipeline = stream, %why, "a watch was lost; starting a new one, at another peer if there is one");
+        let pipeline = &self.reader.cluster.options().pipeline;
+        metrics::counter!(names::WATCHES_LOST, "pipeline" => pipeline.clone()).increment(1);
+        tracing::warn!(pipeline, %why, "a watch was lost; starting a new one, at another peer if there is one");
         self.send_batch().await?;
         self.ahead = ReadAhead::new(Instant::now());
         self.reader.cluster.forget(&self.link.live);
@@ -341,7 +341,7 @@ impl Follower {
             }
             let whole = events.peek().and_then(|next| next.kv.as_ref()).is_none_or(|next| next.mod_revision > revision);
             if whole {
-                self.current_batch().await.mark(position::position(revision));
+                self.current_batch().await.resume_at(position::position(revision));
             }
             if self.is_full() {
                 self.send_batch().await?;
@@ -388,7 +388,7 @@ impl Follower {
             let batch = self.current_batch().await;
             let table = batch.table(&table);
             batch.push(Op::Put, false, table, key, &body, at);
-            batch.mark(upto);
+            batch.resume_at(upto);
             if self.is_full() {
                 self.send_batch().await?;
             }

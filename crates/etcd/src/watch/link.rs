@@ -14,7 +14,7 @@ use super::ATTEMPT;
 use super::assemble::{Assembler, Update};
 use crate::connect::{Connection, MAX_ANSWER};
 use crate::fault::{Cause, cause, fault, timed_out};
-use crate::read::Reader;
+use crate::read::KeyReader;
 
 pub(super) struct Link {
     pub(super) live: Connection,
@@ -39,7 +39,7 @@ impl Link {
     ///
     /// # Errors
     /// PositionLost when the watch cannot start there; Transient when no member answers.
-    pub(super) async fn open(reader: &Reader, cluster: u64, cursor: i64) -> Result<Self> {
+    pub(super) async fn open(reader: &KeyReader, cluster: u64, cursor: i64) -> Result<Self> {
         check_history(reader, cursor).await?;
         let mut refusals = 0;
         loop {
@@ -83,14 +83,14 @@ impl Link {
 
     /// Opens another watch of the same keys, at the same member. It begins after the revision `cursor`. Unlike
     /// [`Link::open`], does not check first that the cluster still has all changes after that revision.
-    pub(super) fn open_another(&self, reader: &Reader, cursor: i64) -> Fut<'static, Box<Self>> {
+    pub(super) fn open_another(&self, reader: &KeyReader, cursor: i64) -> Fut<'static, Box<Self>> {
         let (reader, live, all_keys) = (reader.clone(), self.live.clone(), self.all_keys);
         Box::pin(async move { Self::open_at(&reader, &live, cursor, all_keys).await?.map_err(|why| refused(&why)) })
     }
 
     /// Opens a watch. The inner error is the member's reason for refusing it.
     async fn open_at(
-        reader: &Reader,
+        reader: &KeyReader,
         live: &Connection,
         cursor: i64,
         all_keys: bool,
@@ -179,7 +179,7 @@ pub(super) fn compacted(cursor: i64, revision: i64) -> Error {
 
 /// Fails if a watch cannot start after the revision `cursor`. Tries a read at `cursor`. If the read succeeds, the
 /// cluster has reached `cursor` and still has all later revisions.
-async fn check_history(reader: &Reader, cursor: i64) -> Result<()> {
+async fn check_history(reader: &KeyReader, cursor: i64) -> Result<()> {
     if cursor == 0 {
         return Ok(());
     }

@@ -24,7 +24,7 @@ pub(crate) mod tail;
 
 use driftless_core::error::Result;
 use driftless_core::source::Fut;
-pub(crate) use shared::Shared;
+pub(crate) use shared::WatchState;
 
 const ATTEMPT: &str = "follow an etcd cluster";
 

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::due::LeaseSchedule;
 use super::poll;
 use crate::connect::lease::{LeaseEnd, LeaseInfo};
-use crate::read::Reader;
+use crate::read::KeyReader;
 
 /// LIMIT: the most leases that one read polls. The setting `lease_budget` limits the rate of these requests.
 const AT_ONCE: usize = 16;
@@ -76,7 +76,7 @@ enum Missed {
 
 /// Keeps the leases of one stream up to date.
 pub(super) struct Refresh {
-    reader: Reader,
+    reader: KeyReader,
     pub(super) due: LeaseSchedule,
     jobs: VecDeque<Job>,
     reading: Option<Fut<'static, ReadResult>>,
@@ -101,7 +101,7 @@ pub(super) struct Refresh {
 impl Refresh {
     /// Creates the state for a new stream, which first reads all keys that have a lease. If the checkpoint lies inside
     /// a transaction, `partial` is the revision before that transaction.
-    pub(super) fn new(reader: &Reader, partial: Option<i64>) -> Self {
+    pub(super) fn new(reader: &KeyReader, partial: Option<i64>) -> Self {
         let walk = Job::Walk(reader.keys.first(b""), None);
         Self {
             reader: reader.clone(),
@@ -311,7 +311,7 @@ fn is_newest(row: &PbKeyValue, cursor: i64, touched: &HashMap<Vec<u8>, i64>) -> 
     row.mod_revision <= cursor && touched.get(&row.key).is_none_or(|at| *at <= row.mod_revision)
 }
 
-async fn ask(reader: &Reader, leases: Vec<(i64, bool)>) -> ReadResult {
+async fn ask(reader: &KeyReader, leases: Vec<(i64, bool)>) -> ReadResult {
     let asked = leases.into_iter().map(|(lease, keys)| async move {
         let info = reader.leases.ask(lease, keys).await.map(|(_, info)| info);
         (lease, keys, info)
@@ -321,7 +321,7 @@ async fn ask(reader: &Reader, leases: Vec<(i64, bool)>) -> ReadResult {
 
 /// Reads one page of a scan of all keys, and returns the rows that have a lease. If `only` is set, returns only the
 /// rows of those leases.
-async fn walk(reader: &Reader, from: &[u8], only: Option<&BTreeSet<i64>>) -> Result<ReadResult> {
+async fn walk(reader: &KeyReader, from: &[u8], only: Option<&BTreeSet<i64>>) -> Result<ReadResult> {
     let (mut rows, next) = reader.page(from, &reader.keys.end(b""), PAGE_BYTES).await?;
     let left = next.map_or(Remainder::Nothing, Remainder::From);
     rows.retain(|row| {

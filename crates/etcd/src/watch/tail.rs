@@ -10,9 +10,9 @@ use driftless_core::tail::TaskTail;
 use super::ATTEMPT;
 use super::follow::Follower;
 use super::link::Link;
-use super::shared::Shared;
+use super::shared::WatchState;
 use crate::position;
-use crate::read::Reader;
+use crate::read::KeyReader;
 
 /// LIMIT: how many revisions a stream may be behind when it opens. If it is further behind, driftless compares source
 /// and destination instead.
@@ -23,7 +23,12 @@ use crate::read::Reader;
 const MAX_LAG: i64 = 100_000;
 
 /// Opens the stream after the checkpoint `from`.
-pub(crate) async fn open(reader: &Reader, shared: &Arc<Shared>, from: &Checkpoint, pool: &Pool) -> Result<TaskTail> {
+pub(crate) async fn open(
+    reader: &KeyReader,
+    shared: &Arc<WatchState>,
+    from: &Checkpoint,
+    pool: &Pool,
+) -> Result<TaskTail> {
     let (cluster, newest) = reader.newest().await?;
     let partition = position::partition(cluster);
     let partial = from.names(&partition) && from.get(&partition).ordinal() > 0;
@@ -53,7 +58,7 @@ fn check_lag(revision: i64, newest: i64) -> Result<()> {
 }
 
 /// Opens another watch after the revision `cursor`. Fails if that is too far behind, see [`MAX_LAG`].
-pub(super) async fn reopen(reader: &Reader, cluster: u64, cursor: i64) -> Result<Link> {
+pub(super) async fn reopen(reader: &KeyReader, cluster: u64, cursor: i64) -> Result<Link> {
     let (_, newest) = reader.newest().await?;
     check_lag(cursor, newest)?;
     Link::open(reader, cluster, cursor).await

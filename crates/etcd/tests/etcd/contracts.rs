@@ -29,7 +29,7 @@ fn rig_of(server: &'static Etcd, layout: Layout) -> Rig {
         control: Some(Arc::new(copied.clone())),
         sink_store: Arc::new(EtcdStore::new(&copied)),
         sink: Arc::new(EtcdSink::new(&copied)),
-        stream: PipelineId::new(copy.trim_matches('/')),
+        pipeline: PipelineId::new(copy.trim_matches('/')),
         write: Box::new(move |all| {
             let stored = |key: &Vec<u8>| [prefix.as_bytes(), key].concat();
             let value = |value: &Vec<u8>| match layout {
@@ -65,7 +65,7 @@ mod items {
 
     // Without the tests that need an empty value, which this layout cannot hold.
     driftless_testkit::conformance!(@each rig, scan_sees_every_key_once, a_scan_resumes_after_any_key, get_returns_existing_keys,
-        only_one_of_two_concurrent_new_streams_gets_the_sink);
+        only_one_of_two_concurrent_new_pipelines_gets_the_sink);
     driftless_testkit::conformance!(@sink rig);
 }
 

@@ -61,7 +61,7 @@ async fn a_compaction_does_not_affect_a_backlog_that_was_already_sent() {
     const KEYS: usize = 5_000;
     let server = Etcd::start("told", Release::usual(), &Setup::default());
     let source = source(&server, "/told/");
-    let (pinned, pool) = (source.pin().await.unwrap(), Pool::new(2, 16 << 10));
+    let (pinned, pool) = (source.snapshot_position().await.unwrap(), Pool::new(2, 16 << 10));
     put_each(&server, "/told/", KEYS).await;
     let mut tail = source.tail(&pinned, &pool).await.unwrap();
     until("the server has sent everything to the watch", || {
@@ -83,7 +83,7 @@ async fn no_head_is_reported_before_overdue_leases_are_read_again() {
     let mut keeper = server.ctl_command(&["lease", "keep-alive", &lease]);
     let mut keeper = keeper.stdout(std::process::Stdio::null()).spawn().unwrap();
     let (source, pool) = (source(server, &prefix), Pool::new(1, 16 << 10));
-    let mut tail = source.tail(&source.pin().await.unwrap(), &pool).await.unwrap();
+    let mut tail = source.tail(&source.snapshot_position().await.unwrap(), &pool).await.unwrap();
     let before = up_to(source.head(), tail.as_mut()).await;
     assert!(before.iter().any(|row| row.key == b"alive"), "each lease is read after a start");
     // The test holds the only batch of the pool, so the tail cannot continue.

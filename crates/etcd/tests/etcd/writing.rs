@@ -35,13 +35,13 @@ fn into(server: &Etcd, change: impl FnOnce(&mut Options)) -> Rig {
 }
 
 impl Rig {
-    fn stream(&self) -> PipelineId {
+    fn pipeline(&self) -> PipelineId {
         PipelineId::new(self.prefix.trim_matches('/'))
     }
 
     fn asking(&self, seen_epoch: Option<u64>) -> Claim {
         Claim {
-            stream: self.stream(),
+            pipeline: self.pipeline(),
             lane: 0,
             owner: Owner("test".into()),
             scope: Scope { layout: "cluster sqlite etcd".into(), extent: "all".into(), lanes: 1, history: None },
@@ -180,7 +180,7 @@ async fn a_commit_that_arrives_too_early_lands_after_its_predecessor() {
             let row = server.dump(&rig.prefix).remove(0);
             assert_eq!((row.value, row.lease), (etcd::base64(b"newer").into_bytes(), 0));
         }
-        let record = rig.sink.inspect(&rig.stream()).await.unwrap().unwrap();
+        let record = rig.sink.inspect(&rig.pipeline()).await.unwrap().unwrap();
         assert_eq!(record.lanes[0].number, 40);
     }
 }
@@ -328,13 +328,13 @@ async fn a_clear_replaces_all_keys_of_its_prefix_only() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_recreated_stream_fences_the_owner_of_the_forgotten_one() {
+async fn a_recreated_pipeline_fences_the_owner_of_the_forgotten_one() {
     for server in etcd::each_version() {
         let rig = into(server, |_| ());
         let (_, mut old) = rig.claim(None).await;
-        let seen = rig.sink.inspect(&rig.stream()).await.unwrap().unwrap();
-        rig.sink.forget(&rig.stream(), &seen).await.unwrap();
-        // Epoch and number are the same as before, but the stream is not.
+        let seen = rig.sink.inspect(&rig.pipeline()).await.unwrap().unwrap();
+        rig.sink.forget(&rig.pipeline(), &seen).await.unwrap();
+        // Epoch and number are the same as before, but the pipeline is not.
         let (record, mut new) = rig.claim(None).await;
         assert_eq!((record.epoch, record.number), (1, 0));
         let fenced = old.commit(commit(1, &[(Op::Put, "/a", b"old", None)])).await.unwrap_err();
@@ -345,7 +345,7 @@ async fn a_recreated_stream_fences_the_owner_of_the_forgotten_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_streams_cannot_write_to_the_same_keys() {
+async fn two_pipelines_cannot_write_to_the_same_keys() {
     let server = etcd::sink();
     let rig = into(server, |_| ());
     rig.claim(None).await;
@@ -365,7 +365,7 @@ async fn two_streams_cannot_write_to_the_same_keys() {
             Ok(()) => assert!(!taken, "{prefix} {layout}"),
             Err(error) => {
                 assert!(taken && error.fault() == Fault::Config, "{prefix} {layout}: {error}");
-                assert!(error.to_string().contains(rig.stream().as_str()), "{error}");
+                assert!(error.to_string().contains(rig.pipeline().as_str()), "{error}");
             }
         }
     }
@@ -396,7 +396,7 @@ async fn a_commit_with_a_lost_response_lands_once() {
         }
         assert_eq!(server.dump(&rig.prefix)[0].value, etcd::base64(b"newer").into_bytes());
     }
-    assert_eq!(rig.sink.inspect(&rig.stream()).await.unwrap().unwrap().lanes[0].number, 20);
+    assert_eq!(rig.sink.inspect(&rig.pipeline()).await.unwrap().unwrap().lanes[0].number, 20);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -66,10 +66,10 @@ pub struct Span {
 }
 
 /// A source that replays a range of a journal. A pipeline follows it like a live source.
-pub struct Past(Arc<Shared>);
+pub struct Past(Arc<PastState>);
 
 /// The state that a [`Past`] and its tail share.
-struct Shared {
+struct PastState {
     span: Span,
     speed: Speed,
     /// Whether the engine has asked the tail for a batch. From then on, `Past::head` returns the end of the span.
@@ -84,7 +84,7 @@ impl Past {
     /// Creates a source that replays `span`. Reads nothing yet.
     pub fn new(span: Span, speed: Speed) -> Arc<Self> {
         let (polled, done, last_error) = (AtomicBool::new(false), CancellationToken::new(), Mutex::default());
-        Arc::new(Self(Arc::new(Shared { span, speed, polled, done, last_error })))
+        Arc::new(Self(Arc::new(PastState { span, speed, polled, done, last_error })))
     }
 
     /// Waits until the destination has stored the whole span durably.
@@ -104,7 +104,7 @@ impl Past {
     }
 }
 
-impl Shared {
+impl PastState {
     /// Notes that the destination durably has everything up to `upto`.
     fn passed(&self, upto: &Checkpoint) {
         if upto.covers(&self.span.end) {
@@ -135,7 +135,7 @@ impl Source for Past {
         Box::pin(async { Ok(head) })
     }
 
-    fn pin(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async { Ok(self.0.span.begin.clone()) })
     }
 

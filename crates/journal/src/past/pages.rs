@@ -74,7 +74,7 @@ impl Pages {
         let mut last = None;
         while batch.bytes() < fill {
             let Some((page, first)) = walk.next(&inner.snapshot, fill.min(FILL))? else {
-                batch.mark(Position::End);
+                batch.resume_at(Position::End);
                 return Ok(batch);
             };
             let at = walk.reader.sequence();
@@ -91,7 +91,7 @@ impl Pages {
         }
         if let Some(last) = last {
             let at = Position::at(last);
-            batch.mark(at.clone());
+            batch.resume_at(at.clone());
             *inner.open.lock() = Some((at, walk));
         }
         Ok(batch)

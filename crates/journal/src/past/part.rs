@@ -1,47 +1,47 @@
-//! Cuts a tail's batch at its marks, the positions from which the source can resume. Pure: does no I/O.
+//! Cuts a tail's batch at its resume points, the positions from which the source can resume. Pure: does no I/O.
 
 use std::ops::Range;
 
 use driftless_core::model::{Batch, Position};
 
-/// Copies the index ranges `rows` and `marks` of `batch` into a new batch, which begins at the position `base`.
-fn between(batch: &Batch, rows: Range<usize>, marks: Range<usize>, base: Position) -> Batch {
+/// Copies the index ranges `rows` and `points` of `batch` into a new batch, which begins at the position `base`.
+fn between(batch: &Batch, rows: Range<usize>, points: Range<usize>, base: Position) -> Batch {
     let mut part = Batch::unpooled();
     part.begin(&batch.partition, base, batch.steps);
-    let mut marks = batch.marks()[marks].iter().peekable();
+    let mut points = batch.resume_points()[points].iter().peekable();
     for index in rows {
-        while let Some(mark) = marks.next_if(|mark| mark.changes <= index) {
-            part.mark(mark.upto.clone());
+        while let Some(point) = points.next_if(|point| point.changes <= index) {
+            part.resume_at(point.upto.clone());
         }
         let row = batch.row(index);
         let table = part.table(row.table);
         part.push_moved(row.op, row.fresh, table, row.key, row.body, row.from, row.at);
     }
-    for mark in marks {
-        part.mark(mark.upto.clone());
+    for point in points {
+        part.resume_at(point.upto.clone());
     }
     part
 }
 
-/// Returns the front of `batch`, up to and including its first `marks` marks. `marks` must be at least 1.
-pub(super) fn front(batch: &Batch, marks: usize) -> Batch {
-    between(batch, 0..batch.marks()[marks - 1].changes, 0..marks, batch.base().clone())
+/// Returns the front of `batch`, up to and including its first `points` marks. `points` must be at least 1.
+pub(super) fn front(batch: &Batch, points: usize) -> Batch {
+    between(batch, 0..batch.resume_points()[points - 1].changes, 0..points, batch.base().clone())
 }
 
-/// Returns the rest of `batch` after its first `marks` marks. Returns `None` if there is no rest, or if `marks` is 0.
-pub(super) fn after(batch: &Batch, marks: usize) -> Option<Batch> {
-    let last = &batch.marks()[marks.checked_sub(1)?];
-    if last.upto == Position::End || (last.changes == batch.len() && marks == batch.marks().len()) {
+/// Returns the rest of `batch` after its first `points` marks. Returns `None` if there is no rest, or if `points` is 0.
+pub(super) fn after(batch: &Batch, points: usize) -> Option<Batch> {
+    let last = &batch.resume_points()[points.checked_sub(1)?];
+    if last.upto == Position::End || (last.changes == batch.len() && points == batch.resume_points().len()) {
         return None;
     }
-    Some(between(batch, last.changes..batch.len(), marks..batch.marks().len(), last.upto.clone()))
+    Some(between(batch, last.changes..batch.len(), points..batch.resume_points().len(), last.upto.clone()))
 }
 
 /// Returns a batch without changes, which only says where `batch` begins.
 pub(super) fn empty_at_base(batch: &Batch) -> Batch {
     let mut part = Batch::unpooled();
     part.begin(&batch.partition, batch.base().clone(), batch.steps);
-    part.mark(batch.base().clone());
+    part.resume_at(batch.base().clone());
     part
 }
 

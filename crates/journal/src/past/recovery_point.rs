@@ -190,7 +190,7 @@ impl Seeker<'_> {
     fn follow(&mut self, batch: &Batch, frame: u64) {
         if !batch.is_open() {
             self.open.remove(&batch.partition);
-        } else if batch.marks().is_empty() {
+        } else if batch.resume_points().is_empty() {
             self.open.entry(batch.partition.clone()).or_insert(frame);
         } else {
             self.open.insert(batch.partition.clone(), frame);
@@ -206,13 +206,13 @@ impl Seeker<'_> {
         if !self.at.names(partition) {
             self.at.advance(partition, &part::closed(batch.base()));
         }
-        let mut marks = batch.marks().iter().peekable();
+        let mut points = batch.resume_points().iter().peekable();
         for index in 0..=batch.len() {
-            while let Some(mark) = marks.next_if(|mark| mark.changes <= index) {
-                if matches!(self.bound, Bound::Position(own, at) if own == partition && mark.upto > *at) {
+            while let Some(point) = points.next_if(|point| point.changes <= index) {
+                if matches!(self.bound, Bound::Position(own, at) if own == partition && point.upto > *at) {
                     return Ok(self.stopped.insert(partition.clone()));
                 }
-                self.at.advance(partition, &mark.upto);
+                self.at.advance(partition, &point.upto);
             }
             let Bound::Time(time) = self.bound else { continue };
             let Some(row) = (index < batch.len()).then(|| batch.row(index)) else { continue };

@@ -83,7 +83,7 @@ impl SpanReader {
         let partition = batch.partition.clone();
         if self.from.names(&partition) {
             let from = self.from.get(&partition);
-            match batch.marks().partition_point(|mark| mark.upto <= *from) {
+            match batch.resume_points().partition_point(|point| point.upto <= *from) {
                 0 => {}
                 passed => batch = part::after(&batch, passed)?,
             }
@@ -96,10 +96,10 @@ impl SpanReader {
             return Some(batch);
         }
         let end = self.end.get(&partition);
-        match batch.marks().partition_point(|mark| mark.upto <= *end) {
+        match batch.resume_points().partition_point(|point| point.upto <= *end) {
             // The batch begins at `end`, so only the position of its partition is needed.
             0 => (!self.delivered.names(&partition) && batch.base() == end).then(|| part::empty_at_base(&batch)),
-            marks => Some(part::front(&batch, marks)),
+            points => Some(part::front(&batch, points)),
         }
     }
 

@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::span_reader::SpanReader;
-use super::{Shared, Speed, part};
+use super::{PastState, Speed, part};
 
 /// LIMIT: if the next transaction is due within this time, the tail adds it to the current batch.
 const GRAIN: Duration = Duration::from_millis(5);
@@ -27,7 +27,7 @@ type Reading = JoinHandle<(Box<SpanReader>, Result<Option<Batch>>)>;
 
 /// The tail that replays a span of the journal for a [`super::Past`].
 pub(super) struct PastTail {
-    shared: Arc<Shared>,
+    shared: Arc<PastState>,
     pool: Pool,
     span_reader: Option<Box<SpanReader>>,
     reading: Option<Reading>,
@@ -57,7 +57,7 @@ impl Clock {
 }
 
 impl PastTail {
-    pub(super) fn new(shared: Arc<Shared>, span_reader: SpanReader, pool: &Pool, from: Checkpoint) -> Self {
+    pub(super) fn new(shared: Arc<PastState>, span_reader: SpanReader, pool: &Pool, from: Checkpoint) -> Self {
         let (pool, span_reader, durable) = (pool.clone(), Some(Box::new(span_reader)), from.clone());
         Self { shared, pool, span_reader, reading: None, next: None, durable, delivered: from, clock: None }
     }
@@ -126,29 +126,29 @@ impl PastTail {
     /// the last transaction that is due.
     fn cut(&self, batch: Batch) -> (Batch, Option<Batch>) {
         let whole = &self.shared.span.whole;
-        let mut marks = batch.marks().len();
+        let mut points = batch.resume_points().len();
         if whole.names(&batch.partition) && self.delivered.get(&batch.partition) < whole.get(&batch.partition) {
             let at = whole.get(&batch.partition);
-            marks = marks.min(batch.marks().partition_point(|mark| mark.upto < *at) + 1);
+            points = points.min(batch.resume_points().partition_point(|point| point.upto < *at) + 1);
         }
         if let Some(clock) = &self.clock {
             let soon = Instant::now() + GRAIN;
-            let is_due = |mark: usize| time_of(&batch, mark).is_none_or(|at| clock.due(at) <= soon);
-            marks = (1..marks).find(|mark| !is_due(*mark)).unwrap_or(marks);
+            let is_due = |point: usize| time_of(&batch, point).is_none_or(|at| clock.due(at) <= soon);
+            points = (1..points).find(|point| !is_due(*point)).unwrap_or(points);
         }
-        match part::after(&batch, marks) {
-            Some(later) => (part::front(&batch, marks), Some(later)),
+        match part::after(&batch, points) {
+            Some(later) => (part::front(&batch, points), Some(later)),
             None => (batch, None),
         }
     }
 }
 
-/// Returns the commit time of a transaction in `batch`. `mark` is the index of the mark that ends the transaction; an
-/// index past the last mark selects the changes after that mark. Returns `None` if the transaction has no changes, or
-/// if the time is unknown.
-fn time_of(batch: &Batch, mark: usize) -> Option<Micros> {
-    let begin = mark.checked_sub(1).map_or(0, |before| batch.marks()[before].changes);
-    let end = batch.marks().get(mark).map_or(batch.len(), |mark| mark.changes);
+/// Returns the commit time of a transaction in `batch`. `point` is the index of the resume point that ends the
+/// transaction; an index past the last resume point selects the changes after that resume point. Returns `None` if the
+/// transaction has no changes, or if the time is unknown.
+fn time_of(batch: &Batch, point: usize) -> Option<Micros> {
+    let begin = point.checked_sub(1).map_or(0, |before| batch.resume_points()[before].changes);
+    let end = batch.resume_points().get(point).map_or(batch.len(), |point| point.changes);
     (begin..end).map(|index| batch.row(index).at).max().filter(|at| *at != 0)
 }
 

@@ -36,7 +36,7 @@ fn write(writer: &Writer, first: u32, all: &[Transaction], cut: usize) {
             let table = batch.table(&table);
             batch.push(Op::Put, false, table, number.to_string().as_bytes(), change.to_string().as_bytes(), *at);
         }
-        batch.mark(spot(number + 1));
+        batch.resume_at(spot(number + 1));
     }
     append(writer, &batch);
 }
@@ -153,7 +153,7 @@ fn internal_tables_have_no_time_and_are_not_listed() {
         (batch.table(&Arc::default()), batch.table(&Arc::new(Table { name: "!beside".into(), shape: vec![] })));
     batch.push(Op::Put, false, own, b"0", b"", 5);
     batch.push(Op::Put, false, beside, b"s", b"7", 0);
-    batch.mark(spot(1));
+    batch.resume_at(spot(1));
     append(&writer, &batch);
     write(&writer, 1, &[(9, 1)], 1);
     let end = find(&faulty, &Bound::Time(6));
@@ -263,7 +263,7 @@ fn with_pages(faulty: &Faulty) -> Snapshot {
         for row in 0..5 {
             batch.push(Op::Put, false, table, format!("{page}-{row}").as_bytes(), b"body", 0);
         }
-        batch.mark(Position::End);
+        batch.resume_at(Position::End);
         writer.append_page(snapshot, &batch, 6).unwrap();
         write(&writer, page + 2, &[(10 + i64::from(page), 2)], 1);
     }
@@ -334,7 +334,7 @@ async fn replay_waits_until_the_complete_state_is_durable() {
     let writer = open(&faulty, options(4000, None));
     write(&writer, 0, &[(1, 1), (2, 1), (3, 1), (4, 1)], 100);
     let past = Past::new(Span { whole: at(spot(2)), ..span(&faulty, at(spot(0)), at(spot(3))) }, Speed::Max);
-    assert_eq!(past.pin().await.unwrap(), at(spot(0)));
+    assert_eq!(past.snapshot_position().await.unwrap(), at(spot(0)));
     let mut tail = past.tail(&at(spot(0)), &pool()).await.unwrap();
     assert_eq!(past.head().await.unwrap(), at(spot(2)), "first, the head is where the state is complete");
     let first = tail.next().await.unwrap();

@@ -192,7 +192,7 @@ impl Appender {
                 self.append(&batch)?;
                 self.round.last = number;
                 self.round.bytes += batch.bytes();
-                if !batch.marks().is_empty() {
+                if !batch.resume_points().is_empty() {
                     self.round.closed.advance(&batch.partition, batch.upto());
                 }
             }

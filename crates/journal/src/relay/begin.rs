@@ -75,12 +75,12 @@ impl Relay {
         let (from, tail) = match requester {
             Requester::Follower(_, from) | Requester::Absent(_, from) => (from.clone(), self.follow(from).await?),
             Requester::Pin { again } if again || gap.is_some() || self.settings.names.len() < 2 => {
-                self.follow_pin(again || gap.is_some()).await?
+                self.follow_snapshot_position(again || gap.is_some()).await?
             }
             // A new destination may ask before an old one, which still needs what the source has kept.
             Requester::Pin { .. } | Requester::Journal => match self.follow_kept().await? {
                 Some(kept) => kept,
-                None => self.follow_pin(gap.is_some()).await?,
+                None => self.follow_snapshot_position(gap.is_some()).await?,
             },
         };
         if let Some(why) = gap {
@@ -97,10 +97,10 @@ impl Relay {
         self.begin(writer, snapshot, tail)
     }
 
-    async fn follow_pin(&self, again: bool) -> Result<(Checkpoint, Box<dyn Tail>)> {
-        let pin = self.source_pin(again).await?;
-        let tail = self.follow(&pin).await?;
-        Ok((pin, tail))
+    async fn follow_snapshot_position(&self, again: bool) -> Result<(Checkpoint, Box<dyn Tail>)> {
+        let snapshot_position = self.source_snapshot_position(again).await?;
+        let tail = self.follow(&snapshot_position).await?;
+        Ok((snapshot_position, tail))
     }
 
     /// Opens the source's stream at the oldest position that the source has kept for driftless. Returns `None` if there
@@ -121,7 +121,7 @@ impl Relay {
             for (partition, position) in from.iter().filter(|(_, position)| **position != Position::End) {
                 let mut batch = Batch::unpooled();
                 batch.begin(partition, position.clone(), Steps::Ordinal);
-                batch.mark(position.clone());
+                batch.resume_at(position.clone());
                 writer.append(&batch, now)?;
             }
             writer.commit().map(drop)
@@ -130,8 +130,8 @@ impl Relay {
     }
 
     /// Pins the underlying source, not the journal. Set `again` if the source was pinned before.
-    pub(super) async fn source_pin(&self, again: bool) -> Result<Checkpoint> {
-        if again { self.source.repin().await } else { self.source.pin().await }
+    pub(super) async fn source_snapshot_position(&self, again: bool) -> Result<Checkpoint> {
+        if again { self.source.resync_position().await } else { self.source.snapshot_position().await }
     }
 }
 

@@ -77,7 +77,7 @@ impl Source for Chain {
         })
     }
 
-    fn pin(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
         self.head()
     }
 
@@ -124,7 +124,7 @@ impl Tail for Link {
                     let table = batch.table(&Arc::new(Table::default()));
                     batch.push(Op::Put, false, table, b"key", change.to_string().as_bytes(), 1);
                 }
-                batch.mark(upto.clone());
+                batch.resume_at(upto.clone());
                 self.at += 1;
                 return Ok(batch);
             }
@@ -191,7 +191,7 @@ async fn closed_partitions_are_forgotten_after_their_frames_are_removed() {
     let of_disk = || reached(&lasting, &Keys::default()).unwrap();
     let (relayed, mut sink) = (relay(&source, &disk), Sink::default());
     let journaled = relayed.source("a");
-    sink.ledger = journaled.pin().await.unwrap();
+    sink.ledger = journaled.snapshot_position().await.unwrap();
     let mut tail = journaled.tail(&sink.ledger, &pool()).await.unwrap();
     source.write(65);
     sink.take(tail.as_mut(), 64).await;

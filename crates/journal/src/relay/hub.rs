@@ -39,7 +39,7 @@ impl Flag {
 
 /// The shared state of one capture.
 pub(super) struct Hub {
-    state: Mutex<State>,
+    state: Mutex<HubState>,
     /// Wakes the followers whenever the state changes.
     news: watch::Sender<u64>,
     /// The positions up to which the source may forget its history.
@@ -50,7 +50,7 @@ pub(super) struct Hub {
     pub(super) cleared: Flag,
 }
 
-pub(super) struct State {
+pub(super) struct HubState {
     ring: Ring,
     /// The journal's last durable frame.
     sequence: u64,
@@ -71,7 +71,7 @@ pub(super) struct State {
     snapshot: Option<Snapshot>,
 }
 
-impl State {
+impl HubState {
     /// Drops ended partitions that the journal has forgotten.
     fn forget(&mut self) {
         let Self { reached, closed, index, unlisted, .. } = self;
@@ -95,7 +95,7 @@ impl Hub {
             reached.iter().filter(|(_, at)| at.ordinal() == 0).map(|(p, at)| (p.clone(), at.clone())).collect();
         let (unlisted, end, paused, stopped, snapshot) = (Vec::new(), None, None, false, None);
         let state =
-            State { ring, sequence, reached, closed, releases, unlisted, index, end, paused, stopped, snapshot };
+            HubState { ring, sequence, reached, closed, releases, unlisted, index, end, paused, stopped, snapshot };
         Arc::new(Self {
             state: Mutex::new(state),
             news: watch::Sender::new(0),
@@ -105,7 +105,7 @@ impl Hub {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, HubState> {
         self.state.lock()
     }
 
@@ -140,7 +140,7 @@ impl Hub {
     /// tell. Also adds the journal's current end to the frame index, for later calls.
     pub(super) fn needs(&self) -> Vec<(String, u64)> {
         let mut state = self.lock();
-        let State { index, reached, sequence, releases, .. } = &mut *state;
+        let HubState { index, reached, sequence, releases, .. } = &mut *state;
         index.note(reached, *sequence);
         releases.sinks().filter_map(|(name, upto)| Some((name.to_owned(), index.needs(upto)?))).collect()
     }
@@ -244,7 +244,7 @@ impl Hub {
     ///
     /// # Errors
     /// Why the capture has ended.
-    pub(super) async fn wait<T>(&self, look: impl Fn(&State) -> Option<T>) -> Result<T, Error> {
+    pub(super) async fn wait<T>(&self, look: impl Fn(&HubState) -> Option<T>) -> Result<T, Error> {
         let mut news = self.news();
         loop {
             news.mark_unchanged();

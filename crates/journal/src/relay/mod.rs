@@ -340,11 +340,11 @@ impl Relay {
     /// Returns the pin of the stream `name`: the position from which the stream follows the journal after its first
     /// copy. The pin is a transaction boundary in the journal. It is not the source's head, because the journal may
     /// lack that position.
-    async fn pin(self: &Arc<Self>, name: &str, again: bool) -> Result<Checkpoint> {
+    async fn snapshot_position(self: &Arc<Self>, name: &str, again: bool) -> Result<Checkpoint> {
         let hub = self.ensure(Requester::Pin { again }).await?;
         let start = hub.transaction_boundary().await?;
         // Pin the source only now: that ensures that the source's store shows everything up to `start`.
-        self.source_pin(again).await?;
+        self.source_snapshot_position(again).await?;
         self.valid_starts.allow(name, &start);
         // If this capture has ended, the journal may have another gap, so `start` may be invalid.
         hub.ended().map_or(Ok(start), Err)
@@ -399,12 +399,12 @@ impl Source for Journaled {
         })
     }
 
-    fn pin(&self) -> Fut<'_, Checkpoint> {
-        Box::pin(self.relay.pin(&self.name, false))
+    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+        Box::pin(self.relay.snapshot_position(&self.name, false))
     }
 
-    fn repin(&self) -> Fut<'_, Checkpoint> {
-        Box::pin(self.relay.pin(&self.name, true))
+    fn resync_position(&self) -> Fut<'_, Checkpoint> {
+        Box::pin(self.relay.snapshot_position(&self.name, true))
     }
 
     fn keep<'a>(&'a self, from: &'a Checkpoint) -> Fut<'a, ()> {

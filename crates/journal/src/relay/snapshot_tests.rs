@@ -93,7 +93,7 @@ impl Store for Shelf {
                 batch.push(driftless_core::model::Op::Put, false, table, key.as_bytes(), value.as_bytes(), 0);
                 Position::at(key)
             });
-            batch.mark(upto);
+            batch.resume_at(upto);
             Ok(batch)
         })
     }
@@ -362,11 +362,11 @@ async fn gap_causes_a_new_snapshot_at_once() {
     source.write(10);
     source.with(|state| state.lost = 10);
     let second = relay(&source, &disk, store(true), || 2);
-    drop(second.source("a").pin().await.unwrap());
+    drop(second.source("a").snapshot_position().await.unwrap());
     until("the second snapshot has failed", || notes(&disk).contains(&"ended 2 false".to_owned())).await;
     second.stop().await.unwrap();
     let third = relay(&source, &disk, store(false), || 3);
-    drop(third.source("a").pin().await.unwrap());
+    drop(third.source("a").snapshot_position().await.unwrap());
     until("another snapshot is complete", || whole(&disk).len() == 2).await;
     third.stop().await.unwrap();
     assert_eq!(notes(&disk), ["began 1", "ended 1 true", "gap", "began 2", "ended 2 false", "began 3", "ended 3 true"]);

@@ -85,7 +85,7 @@ impl Source for Numbers {
         Box::pin(async { Ok(at(*self.0.head.borrow())) })
     }
 
-    fn pin(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
         self.head()
     }
 
@@ -139,7 +139,7 @@ impl Tail for Counting {
                 (_, true) => batch.push(Op::Clear, false, table, b"", b"", 1),
                 _ => batch.push(Op::Put, false, table, key.as_bytes(), value.as_bytes(), 1),
             }
-            batch.mark(position(self.at));
+            batch.resume_at(position(self.at));
             Ok(batch)
         })
     }
@@ -228,14 +228,14 @@ async fn two_streams_share_one_reader_of_the_source() {
     source.write(3);
     let relay = relay(&source, &disk, Ack::Sink, &["a", "b"]);
     let (a, b) = (relay.source("a"), relay.source("b"));
-    assert_eq!(a.pin().await.unwrap(), at(3));
+    assert_eq!(a.snapshot_position().await.unwrap(), at(3));
     source.write(2);
-    let pin = b.pin().await.unwrap();
-    assert!((3..=5).contains(&number(&pin)), "the journal has this position: {pin}");
-    let (mut a, mut b) = (a.tail(&at(3), &pool()).await.unwrap(), b.tail(&pin, &pool()).await.unwrap());
+    let snapshot_position = b.snapshot_position().await.unwrap();
+    assert!((3..=5).contains(&number(&snapshot_position)), "the journal has this position: {snapshot_position}");
+    let (mut a, mut b) = (a.tail(&at(3), &pool()).await.unwrap(), b.tail(&snapshot_position, &pool()).await.unwrap());
     source.write(5);
     take(a.as_mut(), 3, 10).await;
-    take(b.as_mut(), number(&pin), 10).await;
+    take(b.as_mut(), number(&snapshot_position), 10).await;
     a.release(&at(10)).await.unwrap();
     b.release(&at(7)).await.unwrap();
     until("the source is released up to the slower destination", || source.with(|state| state.released == 7)).await;
@@ -313,16 +313,16 @@ async fn source_that_lost_changes_after_the_journal_is_a_gap() {
     source.with(|state| state.lost = 15);
     let second = relay(&source, &disk, Ack::Sink, &["a", "b"]);
     assert_eq!(refused(&second, "a", 10).await, Fault::PositionLost);
-    let pin = second.source("a").pin().await.unwrap();
-    assert_eq!(pin, at(20));
-    let mut a = second.source("a").tail(&pin, &pool()).await.unwrap();
+    let snapshot_position = second.source("a").snapshot_position().await.unwrap();
+    assert_eq!(snapshot_position, at(20));
+    let mut a = second.source("a").tail(&snapshot_position, &pool()).await.unwrap();
     assert_eq!(refused(&second, "b", 5).await, Fault::PositionLost);
     source.write(5);
     take(a.as_mut(), 20, 25).await;
-    let pin = second.source("b").pin().await.unwrap();
-    let mut b = second.source("b").tail(&pin, &pool()).await.unwrap();
+    let snapshot_position = second.source("b").snapshot_position().await.unwrap();
+    let mut b = second.source("b").tail(&snapshot_position, &pool()).await.unwrap();
     source.write(5);
-    take(b.as_mut(), number(&pin), 30).await;
+    take(b.as_mut(), number(&snapshot_position), 30).await;
 }
 
 /// The new history soon reaches positions that a destination already had in the old one.
@@ -342,23 +342,23 @@ async fn restored_source_is_a_gap_for_every_stream() {
     // The destinations have changes that the source has lost.
     let second = relay(&source, &disk, Ack::Journal, &["a", "b"]);
     assert_eq!(refused(&second, "a", 20).await, Fault::PositionLost);
-    let pin = second.source("a").repin().await.unwrap();
-    assert_eq!(pin, at(15));
+    let snapshot_position = second.source("a").resync_position().await.unwrap();
+    assert_eq!(snapshot_position, at(15));
     // The process is killed before its destination has stored the pin.
     second.stop().await.unwrap();
     source.write(15);
     let third = relay(&source, &disk, Ack::Journal, &["a", "b"]);
     assert_eq!(refused(&third, "a", 20).await, Fault::PositionLost);
     assert_eq!(refused(&third, "b", 20).await, Fault::PositionLost);
-    third.source("a").repin().await.unwrap();
+    third.source("a").resync_position().await.unwrap();
     until("the journal has all changes", || source.with(|state| state.released == 30)).await;
     for name in ["a", "b"] {
-        let pin = third.source(name).repin().await.unwrap();
+        let snapshot_position = third.source(name).resync_position().await.unwrap();
         // A stream may fail before its destination has stored the new pin. Then the destination still has its old
         // position.
         assert_eq!(refused(&third, name, 20).await, Fault::PositionLost);
-        let mut tail = third.source(name).tail(&pin, &pool()).await.unwrap();
-        take(tail.as_mut(), number(&pin), 30).await;
+        let mut tail = third.source(name).tail(&snapshot_position, &pool()).await.unwrap();
+        take(tail.as_mut(), number(&snapshot_position), 30).await;
     }
     third.stop().await.unwrap();
     let fourth = relay(&source, &disk, Ack::Journal, &["a", "b"]);
@@ -445,8 +445,8 @@ async fn failed_capture_without_followers_is_retried_until_stopped() {
     let (source, disk) = (Numbers::new(), Faulty::default());
     let relay = relay(&source, &disk, Ack::Journal, &["a"]);
     let a = relay.source("a");
-    let pin = a.pin().await.unwrap();
-    a.keep(&pin).await.unwrap();
+    let snapshot_position = a.snapshot_position().await.unwrap();
+    a.keep(&snapshot_position).await.unwrap();
     assert!(Cursor::of(&disk, "a").unwrap().is_some(), "from now on, the journal keeps data for it, even after a kill");
     source.with(|state| state.failing = true);
     let hub = relay.last_hub().clone().unwrap();
@@ -454,7 +454,7 @@ async fn failed_capture_without_followers_is_retried_until_stopped() {
     source.write(5);
     source.with(|state| state.failing = false);
     until("the journal has the changes written meanwhile", || source.with(|state| state.released == 5)).await;
-    take(a.tail(&pin, &pool()).await.unwrap().as_mut(), 0, 5).await;
+    take(a.tail(&snapshot_position, &pool()).await.unwrap().as_mut(), 0, 5).await;
     source.with(|state| state.failing = true);
     let hub = relay.last_hub().clone().unwrap();
     until("the capture has ended", || hub.has_ended()).await;

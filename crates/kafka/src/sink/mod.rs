@@ -1,4 +1,4 @@
-//! The control side of the capture: claims a topic, and reads and removes the stream's record.
+//! The control side of the capture: claims a topic, and reads and removes the pipeline's record.
 //!
 //! All captures of a topic have the same `transactional.id`. When a new producer takes this id, Kafka fences the
 //! previous producer: Kafka ends its open transaction, and refuses its later transactions.
@@ -28,7 +28,7 @@ use crate::admin::{
 use crate::index::Index;
 use crate::sink::writer::{KafkaWriter, Transactions};
 use crate::state::{
-    LogPosition, State, TableId, TopicOwner, {self},
+    CaptureState, LogPosition, TableId, TopicOwner, {self},
 };
 use crate::topic::{Metadata, Topic};
 
@@ -60,12 +60,12 @@ impl Catalog {
     }
 }
 
-/// Returns the value of [`State::contents`] for a topic in `layout`. `backend` is the pipeline's other side.
+/// Returns the value of [`CaptureState::contents`] for a topic in `layout`. `backend` is the pipeline's other side.
 pub(crate) fn contents(layout: Layout, backend: Backend) -> String {
     if layout == Layout::Raw { format!("{layout} {backend}") } else { layout.to_string() }
 }
 
-/// A topic that receives a stream.
+/// A topic that receives a pipeline.
 #[derive(Clone)]
 pub(crate) struct KafkaSink {
     pub(crate) topic: Arc<Topic>,
@@ -91,8 +91,8 @@ impl KafkaSink {
         if let Some(state) = &metadata.state {
             let ours = contents(self.catalog.layout, self.catalog.backend);
             let topic = &self.topic.options.topic;
-            // A topic stores the record of one stream, so not even slices of one pipeline can share it.
-            if let Some(writer) = &state.stream {
+            // A topic stores the record of one pipeline, so not even slices of one pipeline can share it.
+            if let Some(writer) = &state.pipeline {
                 ledger::refuse_neighbour(claim, &format!("topic {topic}"), &writer.name)?;
             }
             if state.contents != ours {
@@ -102,7 +102,7 @@ impl KafkaSink {
                 )));
             }
         }
-        let record = metadata.record(&claim.stream);
+        let record = metadata.record(&claim.pipeline);
         // An earlier claim of this process may have lost its response, and become visible only now.
         let own = record.iter().filter(|record| record.owner == claim.owner).flat_map(|record| &record.lanes).next();
         let claim = Claim { seen_epoch: own.map(|lane| lane.epoch).or(claim.seen_epoch), ..claim.clone() };
@@ -119,8 +119,8 @@ impl KafkaSink {
         let transactions = Transactions::begin(&self.topic, found.max_record, self.memory)?;
         // The previous owner is fenced now, so continue even if it has committed since `admit`.
         let mut state = self.topic.read()?.state.map(Arc::unwrap_or_clone).unwrap_or_default();
-        let before = state.record(&claim.stream);
-        let previous = admitted.record(&claim.stream).map(|record| record.owner);
+        let before = state.record(&claim.pipeline);
+        let previous = admitted.record(&claim.pipeline).map(|record| record.owner);
         if before.as_ref().is_some_and(|now| now.owner != claim.owner && Some(&now.owner) != previous.as_ref()) {
             return Err(Error::fenced(format!("cannot {claim}: another process has claimed it")));
         }
@@ -130,20 +130,20 @@ impl KafkaSink {
         if self.renew_lineage(&mut state)? && !lane.checkpoint.is_empty() {
             lane.checkpoint.advance(&CheckpointEntry::Replaced.id(), &Position::End);
         }
-        state.stream = Some(TopicOwner { name: claim.stream.to_string(), manifest, lane: lane.clone() });
+        state.pipeline = Some(TopicOwner { name: claim.pipeline.to_string(), manifest, lane: lane.clone() });
         state.advance(lane.number, &lane.checkpoint);
         transactions.write_state(&state)?;
         self.index.note_committed(&state.ends);
-        self.wait_until_visible(&claim.stream, lane.epoch)?;
+        self.wait_until_visible(&claim.pipeline, lane.epoch)?;
         Ok((lane.clone(), Box::new(KafkaWriter::new(self.clone(), transactions, state, lane))))
     }
 
     /// Waits until readers see the claim with this epoch. Otherwise the next session could conclude that another
     /// process made this claim.
-    fn wait_until_visible(&self, stream: &PipelineId, epoch: u64) -> Result<()> {
+    fn wait_until_visible(&self, pipeline: &PipelineId, epoch: u64) -> Result<()> {
         let begun = Instant::now();
         while begun.elapsed() < self.topic.timing().limits.broker {
-            let record = self.topic.read()?.record(stream);
+            let record = self.topic.read()?.record(pipeline);
             if record.is_some_and(|record| record.lanes.iter().all(|lane| lane.epoch >= epoch)) {
                 return Ok(());
             }
@@ -152,9 +152,9 @@ impl KafkaSink {
         Err(Error::transient("Kafka does not show the new claim yet").during(self.topic.attempt("claim")))
     }
 
-    /// Chooses a new [`State::lineage`] if `state` is new or the topic has lost records. A new lineage makes all
+    /// Chooses a new [`CaptureState::lineage`] if `state` is new or the topic has lost records. A new lineage makes all
     /// appliers resync. Returns whether the lineage changed.
-    fn renew_lineage(&self, state: &mut State) -> Result<bool> {
+    fn renew_lineage(&self, state: &mut CaptureState) -> Result<bool> {
         let options = &self.topic.options;
         let offsets =
             (0..options.partitions).map(|partition| self.topic.cluster.offsets(&options.topic, partition.into()));
@@ -176,20 +176,20 @@ impl KafkaSink {
         Ok(true)
     }
 
-    /// Removes the stream's record. The rest of the state stays, so appliers can still read the topic, and
+    /// Removes the pipeline's record. The rest of the state stays, so appliers can still read the topic, and
     /// their lag grows.
-    fn release(&self, stream: &PipelineId, seen: &PipelineRecord) -> Result<()> {
+    fn release(&self, pipeline: &PipelineId, seen: &PipelineRecord) -> Result<()> {
         let unclaimed = || {
             let metadata = self.topic.read()?;
-            let Some(now) = metadata.record(stream) else { return Ok(None) };
-            ledger::refuse_if_claimed(stream, seen, &now).map(|()| metadata.state)
+            let Some(now) = metadata.record(pipeline) else { return Ok(None) };
+            ledger::refuse_if_claimed(pipeline, seen, &now).map(|()| metadata.state)
         };
         if unclaimed()?.is_none() {
             return Ok(());
         }
         let transactions = Transactions::begin(&self.topic, 1_000_000, self.memory)?;
         let Some(state) = unclaimed()? else { return Ok(()) };
-        transactions.write_state(&State { stream: None, ..Arc::unwrap_or_clone(state) })
+        transactions.write_state(&CaptureState { pipeline: None, ..Arc::unwrap_or_clone(state) })
     }
 }
 
@@ -199,8 +199,8 @@ impl Sink for KafkaSink {
         Limits { changes: MAX_CHANGES, bytes, stage: false, in_flight: 1 }
     }
 
-    fn inspect<'a>(&'a self, stream: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
-        Box::pin(async { Ok(self.topic.run(|topic| topic.read()).await?.record(stream)) })
+    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
+        Box::pin(async { Ok(self.topic.run(|topic| topic.read()).await?.record(pipeline)) })
     }
 
     fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
@@ -242,8 +242,8 @@ impl Sink for KafkaSink {
         })
     }
 
-    fn forget<'a>(&'a self, stream: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
-        let (stream, seen) = (stream.clone(), seen.clone());
-        self.run(move |sink, _| sink.release(&stream, &seen))
+    fn forget<'a>(&'a self, pipeline: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
+        let (pipeline, seen) = (pipeline.clone(), seen.clone());
+        self.run(move |sink, _| sink.release(&pipeline, &seen))
     }
 }

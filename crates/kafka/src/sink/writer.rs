@@ -34,7 +34,7 @@ use crate::client::{
 use crate::format::{Effect, Encoder, Format, HEADER, Header};
 use crate::sink::KafkaSink;
 use crate::state::{
-    State, TableId, {self},
+    CaptureState, TableId, {self},
 };
 use crate::topic::Topic;
 use crate::{admin, convert};
@@ -108,7 +108,7 @@ impl Transactions {
     }
 
     /// Writes `state` in a transaction of its own.
-    pub(crate) fn write_state(&self, state: &State) -> Result<()> {
+    pub(crate) fn write_state(&self, state: &CaptureState) -> Result<()> {
         self.producer.begin_transaction().map_err(|error| self.fault(&error))?;
         self.commit(state)
     }
@@ -155,7 +155,7 @@ impl Transactions {
     }
 
     /// Adds `state` to the open transaction, and commits it.
-    fn commit(&self, state: &State) -> Result<()> {
+    fn commit(&self, state: &CaptureState) -> Result<()> {
         self.send_to_state_topic(state::STATE, document::encode(state).as_bytes())?;
         self.flush()?;
         self.producer.commit_transaction(self.topic.timing().limits.request).map_err(|error| self.fault(&error))
@@ -166,10 +166,10 @@ impl Transactions {
 type TableEncoder = (TableId, Arc<Encoder>);
 
 /// Writes the commits of the capture. All methods block.
-struct Lane {
+struct TopicLane {
     sink: KafkaSink,
     transactions: Transactions,
-    state: State,
+    state: CaptureState,
     record: LaneRecord,
     /// The encoder of each table that this lane has written, by the table's name.
     encoders: HashMap<String, (Arc<Table>, TableEncoder)>,
@@ -177,13 +177,13 @@ struct Lane {
     new_tables: Vec<(TableId, Arc<Table>)>,
     /// The key, the value and the header of the record that is being written.
     buffers: [Vec<u8>; 3],
-    /// The time of the last [`Lane::inspect`], and the number of partitions that it found.
+    /// The time of the last [`TopicLane::inspect`], and the number of partitions that it found.
     inspected: Option<(Instant, usize)>,
     /// Why the stream must start again before the next commit.
     restart: Option<String>,
 }
 
-impl Lane {
+impl TopicLane {
     fn commit(&mut self, commit: &Commit) -> Result<()> {
         if CommitState::of(self.record.number, commit.number, commit.number)? == CommitState::Landed {
             return Ok(());
@@ -417,13 +417,13 @@ fn rows_of(changes: &Changes) -> impl Iterator<Item = Row<'_>> {
     changes.iter().enumerate().map(|(index, row)| if changes.is_from_store(index) { Row { at: 0, ..row } } else { row })
 }
 
-/// Runs the commits of a [`Lane`] on threads of their own.
-pub(crate) struct KafkaWriter(Arc<Mutex<Lane>>);
+/// Runs the commits of a [`TopicLane`] on threads of their own.
+pub(crate) struct KafkaWriter(Arc<Mutex<TopicLane>>);
 
 impl KafkaWriter {
-    pub(crate) fn new(sink: KafkaSink, transactions: Transactions, state: State, record: LaneRecord) -> Self {
+    pub(crate) fn new(sink: KafkaSink, transactions: Transactions, state: CaptureState, record: LaneRecord) -> Self {
         let (encoders, new_tables, buffers, inspected, restart) = Default::default();
-        let lane = Lane { sink, transactions, state, record, encoders, new_tables, buffers, inspected, restart };
+        let lane = TopicLane { sink, transactions, state, record, encoders, new_tables, buffers, inspected, restart };
         Self(Arc::new(Mutex::new(lane)))
     }
 }

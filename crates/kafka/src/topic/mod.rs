@@ -1,5 +1,5 @@
-//! The handles of a topic and of its Kafka cluster. All streams of a pipeline share them, and read the capture's newest
-//! state through them.
+//! The handles of a topic and of its Kafka cluster. All pipelines of a pipeline share them, and read the capture's
+//! newest state through them.
 
 pub(crate) mod group;
 pub(crate) mod reader;
@@ -22,12 +22,13 @@ use crate::client::{
 };
 use crate::format::Format;
 use crate::state::{
-    State, TableId, {self},
+    CaptureState, TableId, {self},
 };
 use crate::topic::group::Group;
-use crate::topic::reader::Reader;
+use crate::topic::reader::PartitionReader;
 
-/// How long [`Topic::read`] caches an error. Without the cache, each stream would retry the read and time out in turn.
+/// How long [`Topic::read`] caches an error. Without the cache, each pipeline would retry the read and time out in
+/// turn.
 const ERROR_TTL: Duration = Duration::from_secs(1);
 
 /// The settings of a topic.
@@ -117,21 +118,21 @@ impl Cluster {
 #[derive(Clone, Default)]
 pub(crate) struct Metadata {
     /// The capture's state; `None` if no capture has claimed the topic.
-    pub(crate) state: Option<Arc<State>>,
+    pub(crate) state: Option<Arc<CaptureState>>,
     /// All raw tables that records of the topic may belong to.
     pub(crate) tables: Arc<HashMap<TableId, Arc<Table>>>,
 }
 
 impl Metadata {
-    /// Returns the record of `stream`; `None` if `stream` does not write this topic.
-    pub(crate) fn record(&self, stream: &PipelineId) -> Option<PipelineRecord> {
-        self.state.as_ref()?.record(stream)
+    /// Returns the record of `pipeline`; `None` if `pipeline` does not write this topic.
+    pub(crate) fn record(&self, pipeline: &PipelineId) -> Option<PipelineRecord> {
+        self.state.as_ref()?.record(pipeline)
     }
 }
 
 #[derive(Default)]
 struct StateReader {
-    reader: Option<Reader>,
+    reader: Option<PartitionReader>,
     metadata: Metadata,
     /// The outcome of the last read: a deadline, and the error if the read failed. If a call to [`Topic::read`] began
     /// by the deadline, the call reuses this outcome instead of reading again.
@@ -142,7 +143,7 @@ struct StateReader {
 pub(crate) struct Topic {
     pub(crate) options: Options,
     pub(crate) cluster: Arc<Cluster>,
-    /// This process's membership in the consumer group, once a stream has joined.
+    /// This process's membership in the consumer group, once a pipeline has joined.
     pub(crate) group: Mutex<Option<Arc<Group>>>,
     reading: Mutex<StateReader>,
     cached: Mutex<Metadata>,
@@ -236,7 +237,7 @@ impl Topic {
             if self.cluster.describe(&name)?.1.is_none() {
                 return Ok(());
             }
-            *open = Some(Reader::open(&self.cluster, &name, &[(0, 0)], 0)?);
+            *open = Some(PartitionReader::open(&self.cluster, &name, &[(0, 0)], 0)?);
         }
         let Some(reader) = open else { return Ok(()) };
         let (_, end) = self.cluster.offsets(&name, 0)?;
@@ -256,7 +257,7 @@ impl Topic {
             Ok(())
         })?;
         if !newest.is_empty() {
-            let state = State::decode(&newest).map_err(|error| error.during(self.attempt("open")))?;
+            let state = CaptureState::decode(&newest).map_err(|error| error.during(self.attempt("open")))?;
             metadata.state = Some(Arc::new(state));
         }
         Ok(())

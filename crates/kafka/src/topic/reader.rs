@@ -24,7 +24,7 @@ use crate::client::{
 use crate::format::{C_HEADER, Header};
 use crate::topic::Cluster;
 
-/// How long one step of [`Reader::read_to`] waits for a record.
+/// How long one step of [`PartitionReader::read_to`] waits for a record.
 const POLL_TIMEOUT: Duration = Duration::from_millis(2);
 /// If the reader reaches the end of a partition but not its target, it opens a new consumer after this time.
 const REOPEN_AFTER: Duration = Duration::from_secs(1);
@@ -52,7 +52,7 @@ struct Cursor {
 }
 
 /// Reads some partitions of one topic.
-pub(crate) struct Reader {
+pub(crate) struct PartitionReader {
     cluster: Arc<Cluster>,
     topic: String,
     prefetch: usize,
@@ -62,7 +62,7 @@ pub(crate) struct Reader {
     waiting_since: Option<Instant>,
 }
 
-impl Reader {
+impl PartitionReader {
     /// Opens the partitions of `topic` at the offsets `from`. If Kafka has deleted such an offset, the reader starts at
     /// the partition's oldest record. `prefetch` is the number of bytes to read ahead.
     pub(crate) fn open(cluster: &Arc<Cluster>, topic: &str, from: &[Target], prefetch: usize) -> Result<Self> {

@@ -8,7 +8,7 @@ use tokio_postgres::Client;
 
 use crate::admin::check_settings::{Facts, Provider};
 use crate::admin::slot::{self, Retention};
-use crate::admin::{TableName, pin, publication, quoted};
+use crate::admin::{TableName, publication, quoted, snapshot_position};
 use crate::catalog::{self, Need, Scope};
 use crate::conn::{Endpoint, translate};
 use crate::options::Options;
@@ -47,7 +47,7 @@ pub async fn slot(client: &Client, options: &Options, endpoint: &Endpoint, facts
         }]);
     };
     let drop = format!("select pg_drop_replication_slot('{name}')");
-    let refusal = pin::refuse_foreign(&state, &name, &endpoint.info().dbname, endpoint);
+    let refusal = snapshot_position::refuse_foreign(&state, &name, &endpoint.info().dbname, endpoint);
     let mut findings = vec![match (refusal, state.why_unreadable()) {
         // Never advise to drop this slot: another pipeline may use it, or this pipeline may still need it.
         (Err(error), _) if matches!(error.fault(), Fault::Config | Fault::Refused) => Finding::of_error(&error),
@@ -221,7 +221,7 @@ pub async fn open_transactions(client: &Client) -> Result<Vec<Finding>> {
     if old == 0 {
         return Ok(Vec::new());
     }
-    let who = pin::open_transactions(client).await?.join(", ");
+    let who = snapshot_position::open_transactions(client).await?.join(", ");
     Ok(vec![Finding::warning(
         format!("{old} transactions have been open for more than a minute ({who}); a new slot waits for them"),
         "end them, or wait",

@@ -1,7 +1,8 @@
 //! Creates and checks what driftless needs at a server, and tells the operator what is wrong.
 //!
 //! - [`slot`] and [`publication`] create, inspect and drop the replication slot and the publication.
-//! - [`head`] finds the end of the server's log. [`pin`] finds a position from which the server keeps all changes.
+//! - [`head`] finds the end of the server's log. [`snapshot_position`] finds a position from which the server keeps all
+//!   changes.
 //! - [`database`] creates the database of a destination. [`facts`] reads the properties to compare between two servers.
 //! - [`prove`] decides whether a stream can continue from a saved position.
 //! - [`check`] runs the preflight checks, and [`unseen`] finds data that is not copied.
@@ -12,10 +13,10 @@ pub mod check;
 pub mod database;
 pub mod facts;
 pub mod head;
-pub mod pin;
 pub mod prove;
 pub mod publication;
 pub mod slot;
+pub mod snapshot_position;
 pub mod unseen;
 
 mod check_settings;

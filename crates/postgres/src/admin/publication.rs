@@ -17,7 +17,7 @@ use crate::conn::translate;
 
 /// The state of a publication, as the catalog shows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct State {
+pub struct PublicationState {
     /// Whether the publication is FOR ALL TABLES.
     pub all_tables: bool,
     /// Schemas that the publication publishes as a whole.
@@ -33,7 +33,7 @@ pub struct State {
     pub entries: BTreeMap<TableName, u32>,
 }
 
-impl State {
+impl PublicationState {
     /// Whether all rows and columns of table `name` in `schema` are published.
     pub fn publishes(&self, schema: &str, name: &str) -> bool {
         self.all_tables
@@ -54,7 +54,7 @@ impl State {
 }
 
 /// Reads the state of the publication `name`; `None` if it does not exist.
-pub async fn inspect(client: &Client, name: &str) -> Result<Option<State>> {
+pub async fn inspect(client: &Client, name: &str) -> Result<Option<PublicationState>> {
     let read = async {
         // Columns that only later versions of PostgreSQL have are read through JSON, where a missing column is null.
         let sql = "select oid, puballtables, pubinsert and pubupdate and pubdelete and pubtruncate and pubviaroot, \
@@ -79,7 +79,7 @@ pub async fn inspect(client: &Client, name: &str) -> Result<Option<State>> {
             schemas = client.query_scalar(sql, &[&oid]).await?;
         }
         let (all_tables, complete, version) = (row.try_get(1)?, row.try_get(2)?, row.try_get(3)?);
-        Ok(Some(State { all_tables, schemas, complete, tables, version, entries }))
+        Ok(Some(PublicationState { all_tables, schemas, complete, tables, version, entries }))
     };
     read.await.map_err(|error: tokio_postgres::Error| translate(&error, "inspect a publication"))
 }
@@ -88,7 +88,7 @@ const OPTIONS: &str = "publish = 'insert, update, delete, truncate', publish_via
 
 /// Returns the statements that make the publication `name` publish exactly the tables `wanted`. The list is empty if
 /// nothing must change. `state` is the publication's present state, or `None` if it does not exist.
-pub fn plan(name: &str, state: Option<&State>, wanted: &BTreeSet<TableName>) -> Result<Vec<String>> {
+pub fn plan(name: &str, state: Option<&PublicationState>, wanted: &BTreeSet<TableName>) -> Result<Vec<String>> {
     let publication = quoted(name);
     if wanted.is_empty() {
         return Err(Error::config(format!("cannot set up publication {name}: there is no table to publish")));
@@ -289,12 +289,11 @@ async fn alter(client: &Client, lock_timeout: &str, sql: &str) -> Result<(), tok
 pub async fn without_identity(client: &Client, tables: &BTreeSet<TableName>) -> Result<Vec<TableName>> {
     let (schemas, names_of): (Vec<_>, Vec<_>) = tables.iter().map(|t| (t.schema.as_str(), t.name.as_str())).unzip();
     let sql = format!(
-        "with wanted as (select c.oid from unnest($1::text[], $2::text[]) w(s, t) \
-           join pg_catalog.pg_namespace n on n.nspname = w.s \
-           join pg_catalog.pg_class c on c.relnamespace = n.oid and c.relname = w.t), \
-         leaves as (select oid from wanted union select p.relid from wanted, pg_catalog.pg_partition_tree(wanted.oid) p) \
-         select n.nspname::text, c.relname::text from leaves join pg_catalog.pg_class c using (oid) \
-           join pg_catalog.pg_namespace n on n.oid = c.relnamespace where {NO_REPLICA_IDENTITY} order by 1, 2"
+        "with wanted as (select c.oid from unnest($1::text[], $2::text[]) w(s, t) join pg_catalog.pg_namespace n on \
+         n.nspname = w.s join pg_catalog.pg_class c on c.relnamespace = n.oid and c.relname = w.t), leaves as (select \
+         oid from wanted union select p.relid from wanted, pg_catalog.pg_partition_tree(wanted.oid) p) select \
+         n.nspname::text, c.relname::text from leaves join pg_catalog.pg_class c using (oid) join \
+         pg_catalog.pg_namespace n on n.oid = c.relnamespace where {NO_REPLICA_IDENTITY} order by 1, 2"
     );
     names(client.query(&sql, &[&schemas, &names_of]).await)
 }
@@ -328,13 +327,17 @@ mod tests {
         names.iter().map(|name| TableName::new("public", *name)).collect()
     }
 
-    fn publishing(names: &[&str]) -> State {
-        State { complete: true, tables: tables(names).into_iter().map(|t| (t, false)).collect(), ..State::default() }
+    fn publishing(names: &[&str]) -> PublicationState {
+        PublicationState {
+            complete: true,
+            tables: tables(names).into_iter().map(|t| (t, false)).collect(),
+            ..PublicationState::default()
+        }
     }
 
     #[test]
     fn plan_publishes_exactly_the_wanted_tables() {
-        let filtered = State {
+        let filtered = PublicationState {
             tables: [(TableName::new("public", "a"), true)].into_iter().collect(),
             schemas: vec!["s".into()],
             ..publishing(&[])
@@ -344,7 +347,7 @@ mod tests {
             (publishing(&["a"]), vec![r#"alter publication "p" add table only "public"."b""#]),
             (publishing(&["a", "b", "c"]), vec![r#"alter publication "p" drop table only "public"."c""#]),
             (
-                State { complete: false, ..publishing(&["a", "b"]) },
+                PublicationState { complete: false, ..publishing(&["a", "b"]) },
                 vec![
                     r#"alter publication "p" set (publish = 'insert, update, delete, truncate', publish_via_partition_root = true)"#,
                 ],
@@ -369,7 +372,7 @@ mod tests {
             made[0].starts_with(r#"create publication "p" for table only "public"."a""; drop table b" with"#),
             "{made:?}"
         );
-        let all = State { all_tables: true, ..State::default() };
+        let all = PublicationState { all_tables: true, ..PublicationState::default() };
         assert_eq!(plan("p", Some(&all), &tables(&["a"])).unwrap_err().fault(), Fault::Config);
         assert!(plan("p", None, &tables(&[])).is_err());
     }

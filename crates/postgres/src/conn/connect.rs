@@ -52,7 +52,7 @@ impl Endpoint {
 
     fn of(options: &Options, conn_string: &str) -> Result<Self> {
         let configured = options.secrets.iter().find(|secret| secret.reveal() == conn_string).cloned();
-        Ok(Self::build(parse(conn_string)?, options.auth_mode, &options.stream, configured, options.timing.limits))
+        Ok(Self::build(parse(conn_string)?, options.auth_mode, &options.pipeline, configured, options.timing.limits))
     }
 
     /// Creates an endpoint from a parsed connection string.

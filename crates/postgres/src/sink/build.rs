@@ -57,7 +57,7 @@ pub async fn prepare(destination: &Destination, tables: &[Arc<Table>], load: boo
     }
     let session = Session::open(destination).await?;
     if destination.has_siblings {
-        // Each partition of a topic is a stream of its own, a *sibling*. This lock ensures that only one sibling
+        // Each partition of a topic is a pipeline of its own, a *sibling*. This lock ensures that only one sibling
         // creates the tables. The lock ends with the session.
         let locked =
             session.client.batch_execute("select pg_advisory_lock(hashtext('driftless'), hashtext('!tables'))");
@@ -118,8 +118,8 @@ fn parents_first(mut tables: Vec<Arc<Shape>>) -> Vec<Arc<Shape>> {
     ordered
 }
 
-/// Lists the columns that are generated columns at the source, but ordinary columns in the destination. The stream does
-/// not carry their values.
+/// Lists the columns that are generated columns at the source, but ordinary columns in the destination. The pipeline
+/// does not carry their values.
 fn not_generated(target: &Target, shape: &Shape) -> Vec<String> {
     let is_ordinary = |name: &str| target.column(name).is_some_and(|existing| !existing.generated);
     let columns = shape.generated.iter().map(|generated| &generated.column);
@@ -138,7 +138,7 @@ fn stricter_not_null(target: &Target, shape: &Shape) -> Option<Finding> {
     let columns: Vec<String> = columns.map(|(_, column)| ddl::quote(&column.name)).collect();
     let names = columns.join(", ");
     let what = format!(
-        "table {:?} does not allow NULL in {names}, but the source does: a row with NULL there stops the stream",
+        "table {:?} does not allow NULL in {names}, but the source does: a row with NULL there stops the pipeline",
         target.name
     );
     let drop: Vec<String> = columns.iter().map(|column| format!("alter column {column} drop not null")).collect();
@@ -223,10 +223,10 @@ impl Survey {
         if let Some(why) = renamed(&target, shape, before.as_deref()).filter(|_| !load) {
             match mode {
                 Mode::Report => self.findings.push(Finding::error(why, "")),
-                // Only warn: the stream may first bring older rows, which fit the destination's table.
+                // Only warn: the pipeline may first bring older rows, which fit the destination's table.
                 Mode::AddColumns => {
                     tracing::warn!(
-                        "the stream will stop when it reaches a schema change that driftless cannot replicate: {why}"
+                        "the pipeline will stop when it reaches a schema change that driftless cannot replicate: {why}"
                     )
                 }
             }
@@ -244,7 +244,8 @@ impl Survey {
         if load {
             misfits.extend(ordinary);
         } else if !ordinary.is_empty() {
-            // A stream continues without the values of generated columns. `verify` counts the rows that differ in them.
+            // A pipeline continues without the values of generated columns. `verify` counts the rows that differ in
+            // them.
             let what = format!("the destination's table {:?} {}", target.name, ordinary.join(", "));
             match mode {
                 Mode::Report => self
@@ -309,7 +310,7 @@ async fn is_settled(session: &Session, shape: &Shape) -> Result<bool> {
     let text = "select settled from driftless.made_table where name = $1";
     match session.client.query_opt_scalar(text, &[&shape.full_name()]).await {
         Ok(settled) => Ok(settled.unwrap_or(true)),
-        // No stream was ever claimed in this database.
+        // No pipeline was ever claimed in this database.
         Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Ok(true),
         Err(error) => Err(translate(&error, "look up which tables of the destination driftless created")),
     }
@@ -355,11 +356,11 @@ pub async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> Result<
 }
 
 /// If `error` says that two rows violate a constraint or index, returns the name of that constraint or index. Returns
-/// `None` for any other error, and if the rows violate the table's key: the stream cannot continue without the key.
+/// `None` for any other error, and if the rows violate the table's key: the pipeline cannot continue without the key.
 ///
 /// driftless removes neither row, because the conflict may be temporary. An interrupted copy reads its rows at
 /// different times. If a unique value moves from row A to row B in between, the copy may have the value in both rows.
-/// The conflict ends when the stream brings the change of row A.
+/// The conflict ends when the pipeline brings the change of row A.
 fn refused_by_rows(shape: &Shape, error: &tokio_postgres::Error) -> Option<String> {
     let excluded = [SqlState::UNIQUE_VIOLATION, SqlState::EXCLUSION_VIOLATION];
     let db = error.as_db_error().filter(|db| excluded.contains(db.code()))?;

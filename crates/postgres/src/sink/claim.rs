@@ -1,13 +1,13 @@
-//! Claims one lane of a stream.
+//! Claims one lane of a pipeline.
 //!
 //! In this order:
-//! 1. Refuse a claim that does not fit the stream's record, before anything changes.
+//! 1. Refuse a claim that does not fit the pipeline's record, before anything changes.
 //! 2. Create the tables for driftless' records and, in the Teleport layout, Teleport's tables, unless they exist.
 //! 3. End the database session of the lane's previous owner.
 //! 4. Raise the lane's epoch.
 //!
 //! Invariants: a refused claim disturbs no other process. When a claim returns, the previous owner's last commit is
-//! either in the lane's record or can no longer succeed. Only one stream may write to a Teleport table, unless
+//! either in the lane's record or can no longer succeed. Only one pipeline may write to a Teleport table, unless
 //! [`Claim::foreign`] is set.
 
 use std::sync::Arc;
@@ -19,14 +19,14 @@ use driftless_core::model::{Claim, LaneRecord, Layout, PipelineRecord};
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use super::{heartbeat, ledger};
+use super::{keepalive, ledger};
 use crate::conn::translate;
 use crate::writer::destination::Destination;
 use crate::writer::fence::{HOLD, end_sessions};
-use crate::writer::lane::Lane;
+use crate::writer::lane::PgLane;
 use crate::writer::session::Session;
 
-/// Takes the lock that serializes the claims of stream `$1`. If `$1` is empty, takes the lock for creating driftless'
+/// Takes the lock that serializes the claims of pipeline `$1`. If `$1` is empty, takes the lock for creating driftless'
 /// own tables.
 pub(super) const LOCK: &str = "select pg_advisory_xact_lock(hashtext('driftless'), hashtext($1))";
 /// LIMIT: timeouts of the transaction in which a claim holds its locks. They are short, so that a suspended process
@@ -36,14 +36,14 @@ pub(super) const BEGIN: &str =
 /// LIMIT: how long a claim retries while another session keeps taking the locks that it needs.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Claims one lane of a stream: see [`driftless_core::sink::Sink::claim`].
-pub async fn claim(destination: &Arc<Destination>, claim: &Claim) -> Result<(LaneRecord, Lane)> {
+/// Claims one lane of a pipeline: see [`driftless_core::sink::Sink::claim`].
+pub async fn claim(destination: &Arc<Destination>, claim: &Claim) -> Result<(LaneRecord, PgLane)> {
     let session = Session::open(destination).await?;
     let Takeover { lane: record, record: PipelineRecord { foreign, .. }, .. } =
         raise_epoch(&session, destination.layout, claim).await?;
-    tracing::debug!(pipeline = %claim.stream, lane = claim.lane, epoch = record.epoch, "claimed");
+    tracing::debug!(pipeline = %claim.pipeline, lane = claim.lane, epoch = record.epoch, "claimed");
     warn_about_settings(&session, destination.layout);
-    let lane = Lane::new(destination, claim, foreign, session, &record);
+    let lane = PgLane::new(destination, claim, foreign, session, &record);
     Ok((record, lane))
 }
 
@@ -95,10 +95,10 @@ async fn create_tables(session: &Session, layout: Layout) -> Result<()> {
     Ok(())
 }
 
-/// Decides what `claim` changes. `known` is the stream's record. Changes nothing.
+/// Decides what `claim` changes. `known` is the pipeline's record. Changes nothing.
 ///
 /// # Errors
-/// Those of [`Takeover::of`]. Config, if the stream is new, and another one writes to the same table `kv`.
+/// Those of [`Takeover::of`]. Config, if the pipeline is new, and another one writes to the same table `kv`.
 pub async fn decide(
     session: &Session,
     layout: Layout,
@@ -112,7 +112,7 @@ pub async fn decide(
             session.client.query_scalar(text, &[&target]).await.map_err(|error| translate(&error, claim))?;
         refuse_neighbours(claim, &format!("table {target} of the destination"), writers)?;
     }
-    // A later claim may have the flag only because of another stream, which need not stay; see `ledger::inspect`.
+    // A later claim may have the flag only because of another pipeline, which need not stay; see `ledger::inspect`.
     Takeover::of(&Claim { foreign: claim.foreign && known.is_none(), ..claim.clone() }, &target, known, false)
 }
 
@@ -120,7 +120,7 @@ async fn raise_epoch(session: &Session, layout: Layout, claim: &Claim) -> Result
     let (client, begun) = (&session.client, Instant::now());
     let broken = |error| translate(&error, claim);
     loop {
-        let known = ledger::inspect(client, &claim.stream).await?;
+        let known = ledger::inspect(client, &claim.pipeline).await?;
         let expected = decide(session, layout, claim, known.as_ref()).await?;
         create_tables(session, layout).await?;
         // Do this before taking the lock: the previous owner may hold it in a transaction that never ends.
@@ -130,8 +130,8 @@ async fn raise_epoch(session: &Session, layout: Layout, claim: &Claim) -> Result
         client.batch_execute(if taken.is_ok() { "commit" } else { "rollback" }).await.map_err(broken)?;
         match taken {
             Ok(taken) => {
-                let (stream, lane) = (claim.stream.as_str(), i32::from(claim.lane));
-                client.execute(heartbeat::DELETE_OLDER, &[&stream, &lane]).await.map_err(broken)?;
+                let (pipeline, lane) = (claim.pipeline.as_str(), i32::from(claim.lane));
+                client.execute(keepalive::DELETE_OLDER, &[&pipeline, &lane]).await.map_err(broken)?;
                 return Ok(taken);
             }
             Err(error) if error.code() != Some(SqlState::LOCK_NOT_AVAILABLE.code()) => return Err(error),
@@ -146,19 +146,23 @@ async fn raise_epoch(session: &Session, layout: Layout, claim: &Claim) -> Result
 /// Ends the sessions of the writers that `takeover` fences.
 async fn end_previous_sessions(client: &Client, claim: &Claim, takeover: &Takeover) -> Result<()> {
     let lane = (!takeover.resets).then(|| (i32::from(claim.lane), (takeover.lane.epoch - 1).cast_signed()));
-    if takeover.creates && !takeover.resets { Ok(()) } else { end_sessions(client, claim.stream.as_str(), lane).await }
+    if takeover.creates && !takeover.resets {
+        Ok(())
+    } else {
+        end_sessions(client, claim.pipeline.as_str(), lane).await
+    }
 }
 
 /// Does the part of a claim that needs the locks.
 async fn under_lock(session: &Session, layout: Layout, claim: &Claim) -> Result<Takeover> {
-    let (client, stream) = (&session.client, claim.stream.as_str());
+    let (client, pipeline) = (&session.client, claim.pipeline.as_str());
     let broken = |error| translate(&error, claim);
-    client.query(LOCK, &[&stream]).await.map_err(broken)?;
-    let text = "select from driftless.lane where stream = $1 and lane = $2 for update";
-    client.query(text, &[&stream, &i32::from(claim.lane)]).await.map_err(broken)?;
-    let known = ledger::read(client, &claim.stream).await?;
+    client.query(LOCK, &[&pipeline]).await.map_err(broken)?;
+    let text = "select from driftless.lane where pipeline = $1 and lane = $2 for update";
+    client.query(text, &[&pipeline, &i32::from(claim.lane)]).await.map_err(broken)?;
+    let known = ledger::read(client, &claim.pipeline).await?;
     if known.is_none() {
-        // Of two new streams for one table, the second must see the first.
+        // Of two new pipelines for one table, the second must see the first.
         client.query(LOCK, &[&""]).await.map_err(broken)?;
     }
     let takeover = decide(session, layout, claim, known.as_ref()).await?;
@@ -170,26 +174,26 @@ async fn under_lock(session: &Session, layout: Layout, claim: &Claim) -> Result<
 
 /// Stores `takeover`, and registers this session as the lane's writer.
 async fn record_claim(client: &Client, claim: &Claim, takeover: &Takeover) -> Result<(), tokio_postgres::Error> {
-    let (stream, lane, epoch) = (claim.stream.as_str(), i32::from(claim.lane), takeover.lane.epoch.cast_signed());
+    let (pipeline, lane, epoch) = (claim.pipeline.as_str(), i32::from(claim.lane), takeover.lane.epoch.cast_signed());
     if takeover.resets {
-        ledger::delete_lanes(client, stream).await?;
+        ledger::delete_lanes(client, pipeline).await?;
     }
-    client.execute(heartbeat::INSERT, &[&stream, &lane, &epoch]).await?;
+    client.execute(keepalive::INSERT, &[&pipeline, &lane, &epoch]).await?;
     let text = format!(
-        "insert into driftless.lane (stream, lane, epoch, backend_pid) values ($1::text, $2::int, $3, \
-         pg_backend_pid()) on conflict (stream, lane) do update set epoch = $3, backend_pid = pg_backend_pid(), \
+        "insert into driftless.lane (pipeline, lane, epoch, backend_pid) values ($1::text, $2::int, $3, \
+         pg_backend_pid()) on conflict (pipeline, lane) do update set epoch = $3, backend_pid = pg_backend_pid(), \
          refreshed = now() returning {HOLD}"
     );
-    client.execute(&text, &[&stream, &lane, &epoch]).await?;
+    client.execute(&text, &[&pipeline, &lane, &epoch]).await?;
     if takeover.creates {
         for (partition, position) in takeover.lane.checkpoint.iter() {
-            let text = "insert into driftless.position (stream, lane, partition, position) values ($1, $2, $3, $4)";
-            client.execute(text, &[&stream, &lane, &partition.as_str(), &position.to_string()]).await?;
+            let text = "insert into driftless.position (pipeline, lane, partition, position) values ($1, $2, $3, $4)";
+            client.execute(text, &[&pipeline, &lane, &partition.as_str(), &position.to_string()]).await?;
         }
     }
     let text = "insert into driftless.pipeline values ($1, $2::text::json) \
         on conflict (name) do update set manifest = excluded.manifest";
-    client.execute(text, &[&stream, &takeover.record.manifest()]).await.map(drop)
+    client.execute(text, &[&pipeline, &takeover.record.manifest()]).await.map(drop)
 }
 
 /// Replaces the control record: see [`driftless_core::control::ControlStore::swap`].

@@ -1,8 +1,8 @@
-//! Removes the records of a stream that has ended permanently.
+//! Removes the records of a pipeline that has ended permanently.
 //!
 //! Invariant: [`forget`] takes the same locks as a claim. It removes nothing if a lane was claimed after the caller
-//! read the records. If no other stream is left, it also drops schema `driftless`, but only if driftless' database role
-//! could create the schema again.
+//! read the records. If no other pipeline is left, it also drops schema `driftless`, but only if driftless' database
+//! role could create the schema again.
 
 use driftless_core::error::Result;
 use driftless_core::ledger::refuse_if_claimed;
@@ -20,33 +20,33 @@ const MAY_DROP_SCHEMA: &str = "\
     and has_database_privilege(current_database(), 'create') \
     and exists (select from pg_namespace where nspname = 'driftless' and pg_has_role(nspowner, 'usage'))";
 
-/// Removes the records of a stream: see [`driftless_core::sink::Sink::forget`].
-pub async fn forget(destination: &Destination, stream: &PipelineId, seen: &PipelineRecord) -> Result<()> {
+/// Removes the records of a pipeline: see [`driftless_core::sink::Sink::forget`].
+pub async fn forget(destination: &Destination, pipeline: &PipelineId, seen: &PipelineRecord) -> Result<()> {
     let session = Session::open(destination).await?;
     let client = &session.client;
     if !ledger::is_complete(client).await? {
         return Ok(());
     }
-    let broken = |error| translate(&error, format!("forget pipeline {stream}"));
+    let broken = |error| translate(&error, format!("forget pipeline {pipeline}"));
     client.batch_execute(claim::BEGIN).await.map_err(broken)?;
-    let removed = remove(client, stream, seen).await;
+    let removed = remove(client, pipeline, seen).await;
     let end = if removed.is_ok() { "commit" } else { "rollback" };
     client.batch_execute(end).await.map_err(broken)?;
     removed
 }
 
-async fn remove(client: &Client, stream: &PipelineId, seen: &PipelineRecord) -> Result<()> {
-    let broken = |error| translate(&error, format!("forget pipeline {stream}"));
-    // Take the locks in the same order as a claim, to avoid a deadlock: first the stream's lock, then the lock for
+async fn remove(client: &Client, pipeline: &PipelineId, seen: &PipelineRecord) -> Result<()> {
+    let broken = |error| translate(&error, format!("forget pipeline {pipeline}"));
+    // Take the locks in the same order as a claim, to avoid a deadlock: first the pipeline's lock, then the lock for
     // creating records.
-    for name in [stream.as_str(), ""] {
+    for name in [pipeline.as_str(), ""] {
         client.query(claim::LOCK, &[&name]).await.map_err(broken)?;
     }
-    if let Some(record) = ledger::read(client, stream).await? {
-        refuse_if_claimed(stream, seen, &record)?;
+    if let Some(record) = ledger::read(client, pipeline).await? {
+        refuse_if_claimed(pipeline, seen, &record)?;
     }
-    ledger::delete_lanes(client, stream.as_str()).await.map_err(broken)?;
-    client.execute("delete from driftless.pipeline where name = $1", &[&stream.as_str()]).await.map_err(broken)?;
+    ledger::delete_lanes(client, pipeline.as_str()).await.map_err(broken)?;
+    client.execute("delete from driftless.pipeline where name = $1", &[&pipeline.as_str()]).await.map_err(broken)?;
     if client.query_one_scalar::<bool, _>(MAY_DROP_SCHEMA, &[]).await.map_err(broken)? {
         client.batch_execute("drop schema driftless cascade").await.map_err(broken)?;
     }

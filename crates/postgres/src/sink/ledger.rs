@@ -7,7 +7,7 @@
 //! | `lane` | lane | epoch, number of the last commit, the server process that may have a commit in flight |
 //! | `position` | lane and partition | the position that the lane has reached, as text |
 //! | `made_table` | table that driftless created | whether its keys and indexes are built |
-//! | `beat` | lane and epoch | heartbeats of the owner while no commit lands, see [`super::heartbeat`] |
+//! | `beat` | lane and epoch | keepalives of the owner while no commit lands, see [`super::keepalive`] |
 
 use driftless_core::error::Result;
 use driftless_core::model::{LaneRecord, PartitionId, PipelineId, PipelineRecord};
@@ -23,14 +23,14 @@ pub const CREATE: &str = "\
     do $make$ begin if to_regnamespace('driftless') is null then create schema driftless; end if; end $make$; \
     create table if not exists driftless.control (id int primary key, record text not null); \
     create table if not exists driftless.pipeline (name text primary key, manifest json not null); \
-    create table if not exists driftless.lane (stream text not null, lane int not null, epoch bigint not null, \
+    create table if not exists driftless.lane (pipeline text not null, lane int not null, epoch bigint not null, \
         number bigint not null default 0, backend_pid int, \
-        refreshed timestamptz not null default now(), primary key (stream, lane)) with (fillfactor = 20); \
-    create table if not exists driftless.position (stream text not null, lane int not null, partition text not null, \
-        position text not null, primary key (stream, lane, partition)) with (fillfactor = 50); \
+        refreshed timestamptz not null default now(), primary key (pipeline, lane)) with (fillfactor = 20); \
+    create table if not exists driftless.position (pipeline text not null, lane int not null, partition text not null, \
+        position text not null, primary key (pipeline, lane, partition)) with (fillfactor = 50); \
     create table if not exists driftless.made_table (name text primary key, settled boolean not null); \
-    create table if not exists driftless.beat (stream text not null, lane int not null, epoch bigint not null, \
-        beat bigint not null default 0, primary key (stream, lane, epoch)) with (fillfactor = 20)";
+    create table if not exists driftless.beat (pipeline text not null, lane int not null, epoch bigint not null, \
+        beat bigint not null default 0, primary key (pipeline, lane, epoch)) with (fillfactor = 20)";
 
 const PRESENT: &str = "\
     select to_regclass('driftless.pipeline') is not null and to_regclass('driftless.lane') is not null \
@@ -41,8 +41,8 @@ const PRESENT: &str = "\
 /// full`, keeps our tables locked for longer than this `lock_timeout`.
 const BEGIN_READ: &str = "begin isolation level repeatable read read only; set local lock_timeout = '5s'";
 
-/// Returns two flags: whether the tables with the streams' records exist, and whether the heartbeat table exists.
-/// The heartbeat table holds nothing that must last, and the next claim creates it again.
+/// Returns two flags: whether the tables with the pipelines' records exist, and whether the keepalive table exists.
+/// The keepalive table holds nothing that must last, and the next claim creates it again.
 async fn present(client: &Client) -> Result<(bool, bool)> {
     let row = client.query_one(PRESENT, &[]).await;
     let row = row.map_err(|error| translate(&error, "look for driftless' records in the destination"))?;
@@ -57,18 +57,18 @@ pub async fn is_complete(client: &Client) -> Result<bool> {
     Ok(present(client).await? == (true, true))
 }
 
-/// Finds a running stream that copies into this database from the source `$1` (a prefix of partition names). A stream
-/// is running if a session holds the lock of one of its lanes, and that lane's record was updated in the last minute.
-/// The lock alone proves nothing: the machine that opened the session may have lost its network.
+/// Finds a running pipeline that copies into this database from the source `$1` (a prefix of partition names). A
+/// pipeline is running if a session holds the lock of one of its lanes, and that lane's record was updated in the last
+/// minute. The lock alone proves nothing: the machine that opened the session may have lost its network.
 const FEEDER: &str = "\
-    select p.stream from driftless.position p join driftless.lane l using (stream, lane) \
+    select p.pipeline from driftless.position p join driftless.lane l using (pipeline, lane) \
     where starts_with(p.partition, $1 || '/') and l.refreshed > now() - interval '1 minute' \
     and exists (select from pg_locks k where k.locktype = 'advisory' and k.objsubid = 2 and k.granted \
         and k.database = (select oid from pg_database where datname = current_database()) \
-        and k.classid = hashtext('driftless lane ' || p.stream)::oid and k.objid = p.lane::oid) limit 1";
+        and k.classid = hashtext('driftless lane ' || p.pipeline)::oid and k.objid = p.lane::oid) limit 1";
 
-/// Returns the name of a running stream that copies into this database from a source whose partition names begin with
-/// `prefix`. Returns `None` if there is no such stream, or if the role may not read the records.
+/// Returns the name of a running pipeline that copies into this database from a source whose partition names begin with
+/// `prefix`. Returns `None` if there is no such pipeline, or if the role may not read the records.
 ///
 /// # Errors
 /// Connection errors.
@@ -76,35 +76,35 @@ pub async fn feeder(client: &Client, prefix: &str) -> Result<Option<String>> {
     match client.query_opt(FEEDER, &[&prefix]).await {
         Ok(row) => row.map(|row| get(&row, 0)).transpose(),
         Err(error) if error.code().is_some() => Ok(None),
-        Err(error) => Err(translate(&error, "look for a stream that writes into the source")),
+        Err(error) => Err(translate(&error, "look for a pipeline that writes into the source")),
     }
 }
 
-/// Reads the sink's record of a stream, including each lane's heartbeat counter. `None` if there is no record.
+/// Reads the sink's record of a pipeline, including each lane's keepalive counter. `None` if there is no record.
 ///
 /// # Errors
 /// Config for records of a format that this program does not know; Corrupt for records that contradict themselves.
-pub async fn inspect(client: &Client, stream: &PipelineId) -> Result<Option<PipelineRecord>> {
-    let broken = |error| translate(&error, format!("read the records of pipeline {stream}"));
-    let (has_records, has_heartbeats) = present(client).await?;
+pub async fn inspect(client: &Client, pipeline: &PipelineId) -> Result<Option<PipelineRecord>> {
+    let broken = |error| translate(&error, format!("read the records of pipeline {pipeline}"));
+    let (has_records, has_keepalives) = present(client).await?;
     if !has_records {
         return Ok(None);
     }
     client.batch_execute(BEGIN_READ).await.map_err(broken)?;
-    let mut record = read(client, stream).await?;
+    let mut record = read(client, pipeline).await?;
     // Raw pipelines have no table of their own. Another one that began with `force` may have written into theirs.
     if let Some(record) = record.as_mut().filter(|record| record.target.is_empty() && !record.foreign) {
         let text = "select from driftless.pipeline where manifest->>'foreign' = 'true'";
         record.foreign = !client.query_typed(text, &[]).await.map_err(broken)?.is_empty();
     }
-    if let Some(record) = record.as_mut().filter(|_| has_heartbeats) {
-        let name = stream.as_str();
-        let text = "select lane, epoch, beat from driftless.beat where stream = $1";
+    if let Some(record) = record.as_mut().filter(|_| has_keepalives) {
+        let name = pipeline.as_str();
+        let text = "select lane, epoch, beat from driftless.beat where pipeline = $1";
         for row in client.query(text, &[&name]).await.map_err(broken)? {
             let (lane, epoch): (i32, i64) = (get(&row, 0)?, get(&row, 1)?);
             let lane = usize::try_from(lane).ok().and_then(|lane| record.lanes.get_mut(lane));
             if let Some(lane) = lane.filter(|lane| i64::try_from(lane.epoch) == Ok(epoch)) {
-                lane.heartbeat = unsigned(get(&row, 2)?)?;
+                lane.keepalive = unsigned(get(&row, 2)?)?;
             }
         }
     }
@@ -112,21 +112,21 @@ pub async fn inspect(client: &Client, stream: &PipelineId) -> Result<Option<Pipe
     Ok(record)
 }
 
-/// Like [`inspect`], but runs in the caller's transaction and does not read the heartbeat counters. The schema
+/// Like [`inspect`], but runs in the caller's transaction and does not read the keepalive counters. The schema
 /// `driftless` and its tables must exist.
-pub async fn read(client: &Client, stream: &PipelineId) -> Result<Option<PipelineRecord>> {
-    let broken = |error| translate(&error, format!("read the records of pipeline {stream}"));
-    let name = stream.as_str();
+pub async fn read(client: &Client, pipeline: &PipelineId) -> Result<Option<PipelineRecord>> {
+    let broken = |error| translate(&error, format!("read the records of pipeline {pipeline}"));
+    let name = pipeline.as_str();
     let text = "select manifest::text from driftless.pipeline where name = $1";
     let Some(row) = client.query_opt(text, &[&name]).await.map_err(broken)? else { return Ok(None) };
     let record = PipelineRecord::from_manifest(get::<String>(&row, 0)?.as_bytes());
-    let mut record = record.map_err(|error| error.during(format!("read the record of pipeline {stream}")))?;
-    let text = "select lane, epoch, number from driftless.lane where stream = $1";
+    let mut record = record.map_err(|error| error.during(format!("read the record of pipeline {pipeline}")))?;
+    let text = "select lane, epoch, number from driftless.lane where pipeline = $1";
     for row in client.query(text, &[&name]).await.map_err(broken)? {
         let (epoch, number) = (unsigned(get(&row, 1)?)?, unsigned(get(&row, 2)?)?);
         *record.lane_mut(get::<i32>(&row, 0)?)? = LaneRecord { epoch, number, ..LaneRecord::default() };
     }
-    let text = "select lane, partition, position from driftless.position where stream = $1";
+    let text = "select lane, partition, position from driftless.position where pipeline = $1";
     for row in client.query(text, &[&name]).await.map_err(broken)? {
         let (lane, partition, position): (i32, String, String) = (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
         record.lane_mut(lane)?.checkpoint.advance(&PartitionId::new(partition), &position.parse()?);
@@ -134,11 +134,11 @@ pub async fn read(client: &Client, stream: &PipelineId) -> Result<Option<Pipelin
     Ok(Some(record))
 }
 
-/// Deletes the records of all lanes of a stream, in the caller's transaction.
-pub async fn delete_lanes(client: &Client, stream: &str) -> Result<(), tokio_postgres::Error> {
+/// Deletes the records of all lanes of a pipeline, in the caller's transaction.
+pub async fn delete_lanes(client: &Client, pipeline: &str) -> Result<(), tokio_postgres::Error> {
     // The lanes come first: a commit locks its lane before its positions.
     for table in ["lane", "position", "beat"] {
-        client.execute(&format!("delete from driftless.{table} where stream = $1"), &[&stream]).await?;
+        client.execute(&format!("delete from driftless.{table} where pipeline = $1"), &[&pipeline]).await?;
     }
     Ok(())
 }

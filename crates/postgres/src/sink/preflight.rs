@@ -1,4 +1,4 @@
-//! Checks in advance whether claiming the stream or creating its tables would fail. Changes nothing.
+//! Checks in advance whether claiming the pipeline or creating its tables would fail. Changes nothing.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ pub async fn preflight(
     let timeout = session.client.batch_execute(locks::SET_READ_TIMEOUT).await;
     timeout.map_err(|error| translate(&error, "inspect the destination's tables"))?;
     let mut refused = Vec::new();
-    let known = ledger::inspect(&session.client, &claim.stream).await?;
+    let known = ledger::inspect(&session.client, &claim.pipeline).await?;
     // Only a claim cares whether the owner has restarted in the meantime.
     if let Err(error) = super::claim::decide(&session, destination.layout, claim, known.as_ref()).await
         && error.fault() != Fault::Fenced

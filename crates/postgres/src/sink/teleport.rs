@@ -16,8 +16,8 @@ const VERSION: i32 = 2;
 const LOCK: &str = "select pg_advisory_xact_lock(hashtext('driftless'), hashtext(''))";
 
 /// Records in the checkpoint of every lane that writes to table `$1` that the table was replaced.
-const REPLACED: &str = "insert into driftless.position (stream, lane, partition, position) \
-    select l.stream, l.lane, $2, $3 from driftless.lane l join driftless.pipeline s on s.name = l.stream \
+const REPLACED: &str = "insert into driftless.position (pipeline, lane, partition, position) \
+    select l.pipeline, l.lane, $2, $3 from driftless.lane l join driftless.pipeline s on s.name = l.pipeline \
     where s.manifest->>'target' = $1 \
     on conflict do nothing";
 
@@ -41,8 +41,8 @@ pub async fn create_tables(session: &Session) -> Result<()> {
         for statement in ddl::before_load(&shape)?.into_iter().chain(ddl::after_load(&shape)) {
             client.batch_execute(&statement).await.map_err(broken)?;
         }
-        let (mark, end) = (CheckpointEntry::Replaced.id(), Position::End.to_string());
-        client.execute(REPLACED, &[&ddl::qualified(schema, "kv"), &mark.as_str(), &end]).await.map_err(broken)?;
+        let (entry, end) = (CheckpointEntry::Replaced.id(), Position::End.to_string());
+        client.execute(REPLACED, &[&ddl::qualified(schema, "kv"), &entry.as_str(), &end]).await.map_err(broken)?;
     }
     for statement in ddl::teleport_version(schema) {
         client.batch_execute(&statement).await.map_err(broken)?;

@@ -306,12 +306,12 @@ impl PgStore {
         if ended {
             stream.lease.idle();
             if limit.is_none_or(|limit| count < limit) {
-                batch.mark(Position::End);
+                batch.resume_at(Position::End);
                 return Ok(batch);
             }
         }
         let at = batch.len().checked_sub(1).map_or_else(|| after.clone(), |last| batch.position(last));
-        batch.mark(at.clone());
+        batch.resume_at(at.clone());
         if frozen && !ended {
             self.streams.keep(&range.name, at, stream);
         } else if !ended && stream.rows.skip_rest(MAX_SKIPPED).await? {

@@ -115,10 +115,10 @@ impl PgStore {
         match last {
             Some(last) if !run.ended || !run.entries.is_empty() => {
                 let at = Position::at(last.cursor);
-                batch.mark(at.clone());
+                batch.resume_at(at.clone());
                 self.runs.keep(&range.name, at, run);
             }
-            _ => batch.mark(Position::End),
+            _ => batch.resume_at(Position::End),
         }
         Ok(batch)
     }

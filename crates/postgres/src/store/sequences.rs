@@ -45,7 +45,7 @@ impl PgStore {
                 batch.push(Op::Put, false, table, name.as_bytes(), last.to_string().as_bytes(), 0);
             }
         }
-        batch.mark(Position::End);
+        batch.resume_at(Position::End);
         Ok(batch)
     }
 

@@ -22,7 +22,7 @@ use crate::wire::pgoutput::{Message, Old, Tuple};
 /// Turns messages into changes, and keeps the state of the stream between two messages.
 pub(super) struct Assembler {
     partition: PartitionId,
-    last_mark: Position,
+    last_point: Position,
     lsn: Lsn,
     ordinal: u64,
     /// The commit time of the open transaction, if there is one.
@@ -45,7 +45,7 @@ impl Assembler {
         let lsn = Lsn::of(from)?;
         Ok(Self {
             partition,
-            last_mark: lsn.map_or(Position::Start, Lsn::position),
+            last_point: lsn.map_or(Position::Start, Lsn::position),
             lsn: lsn.unwrap_or_default(),
             ordinal: 0,
             open: None,
@@ -65,7 +65,7 @@ impl Assembler {
 
     /// Begins a batch at the stream's current position.
     pub(super) fn begin(&self, batch: &mut Batch) {
-        let base = if self.ordinal > 0 { self.last_mark.plus(self.ordinal) } else { self.last_mark.clone() };
+        let base = if self.ordinal > 0 { self.last_point.plus(self.ordinal) } else { self.last_point.clone() };
         batch.begin(&self.partition, base, Steps::Ordinal);
     }
 
@@ -88,14 +88,14 @@ impl Assembler {
             }
             self.resumes_mid_transaction = false;
         }
-        self.mark(end, batch);
+        self.resume_at(end, batch);
         Ok(())
     }
 
     /// Records that the log has no more changes before `end`. Does nothing while a transaction is open.
     pub(super) fn keepalive(&mut self, end: Lsn, batch: &mut Batch) {
         if self.open.is_none() {
-            self.mark(end, batch);
+            self.resume_at(end, batch);
         }
     }
 
@@ -105,7 +105,7 @@ impl Assembler {
         self.sequences.read(values, self.open.is_none() && self.lsn <= at);
     }
 
-    fn mark(&mut self, end: Lsn, batch: &mut Batch) {
+    fn resume_at(&mut self, end: Lsn, batch: &mut Batch) {
         if end > self.lsn && !self.resumes_mid_transaction {
             // Put sequence values after the transaction's changes. So the changes have the same ordinals if the
             // transaction is read again.
@@ -114,9 +114,9 @@ impl Assembler {
                 batch.push(Op::Put, false, table, name.as_bytes(), value.to_string().as_bytes(), 0);
             }
             self.lsn = end;
-            self.last_mark = end.position();
+            self.last_point = end.position();
             self.ordinal = 0;
-            batch.mark(self.last_mark.clone());
+            batch.resume_at(self.last_point.clone());
         }
     }
 

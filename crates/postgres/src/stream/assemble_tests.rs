@@ -147,7 +147,7 @@ fn marks_are_set_at_transaction_ends_across_batches() {
 fn keepalive_sets_a_mark_only_between_transactions() {
     let mut bench = Bench::from(&position("@00000000/00000010"));
     bench.quiet(0x08);
-    assert!(bench.batch.marks().is_empty());
+    assert!(bench.batch.resume_points().is_empty());
     bench.quiet(0x18);
     assert_eq!(bench.batch.upto().to_string(), "@00000000/00000018");
     bench.assembler.open(1).unwrap();
@@ -165,7 +165,7 @@ fn resumed_transaction_gets_no_mark_before_its_end() {
     bench.quiet(0x18);
     bench.assembler.open(1).unwrap();
     bench.close(0x1C).unwrap();
-    assert!(bench.batch.marks().is_empty());
+    assert!(bench.batch.resume_points().is_empty());
     bench.assembler.open(1).unwrap();
     for key in ["1", "2", "3"] {
         bench.insert(key);
@@ -193,8 +193,9 @@ fn sequence_values_are_sent_with_a_commit_or_keepalive() {
     let rows: Vec<_> = bench.batch.rows().map(|row| (row.table.name.as_str(), row.key, row.body.len())).collect();
     assert_eq!(rows[2..], [("!sequences", &b"public.s"[..], 1), ("!sequences", b"public.s", 1)]);
     assert_eq!((rows.len(), bench.batch.closed()), (4, 4));
-    let marks: Vec<_> = bench.batch.marks().iter().map(|mark| (mark.changes, mark.upto.to_string())).collect();
-    assert_eq!(marks, [(3, "@00000000/00000020".into()), (4, "@00000000/00000028".into())]);
+    let points: Vec<_> =
+        bench.batch.resume_points().iter().map(|point| (point.changes, point.upto.to_string())).collect();
+    assert_eq!(points, [(3, "@00000000/00000020".into()), (4, "@00000000/00000028".into())]);
 }
 
 #[test]

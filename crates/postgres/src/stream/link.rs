@@ -30,7 +30,7 @@ pub(super) enum End {
 }
 
 #[derive(Default)]
-struct State {
+struct LinkState {
     full: VecDeque<Vec<u8>>,
     waiting: usize,
     spare: Vec<Vec<u8>>,
@@ -55,7 +55,7 @@ struct State {
 /// The state of one connection, which the receiver and the tail share.
 #[derive(Default)]
 pub(super) struct Link {
-    state: Mutex<State>,
+    state: Mutex<LinkState>,
     for_tail: Notify,
     for_receiver: Notify,
     for_closed: Notify,
@@ -63,7 +63,7 @@ pub(super) struct Link {
 }
 
 impl Link {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, LinkState> {
         self.state.lock()
     }
 

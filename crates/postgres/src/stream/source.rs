@@ -21,7 +21,7 @@ use super::table_changes::{self, Tables};
 use super::tail::PostgresTail;
 use super::watch::Watch;
 use crate::admin::head::{self, HeadTracker, Identity};
-use crate::admin::{TableName, pin, prove, publication, slot, waits_for};
+use crate::admin::{TableName, prove, publication, slot, snapshot_position, waits_for};
 use crate::catalog::{self, Need, Scope};
 use crate::conn::{Endpoint, ReplicationConn, Session};
 use crate::options::Options;
@@ -99,7 +99,7 @@ impl PostgresSource {
         Ok([(identity.partition(&self.options.slot()), at.position())].into_iter().collect())
     }
 
-    async fn make_pin(&self, again: bool) -> Result<Checkpoint> {
+    async fn make_snapshot_position(&self, again: bool) -> Result<Checkpoint> {
         let client = self.endpoint.session(&Session::ADMIN).await?;
         self.withdraw_keyless(&client).await?;
         let found = catalog::find(&client, &Scope::of(&self.options)?, Need::Tail).await?;
@@ -114,11 +114,12 @@ impl PostgresSource {
         let names: Vec<TableName> = tables.keys().cloned().collect();
         drop(client);
         let followed = self.watch.link().is_some_and(|link| link.is_followed());
-        let pin = pin::pin(&self.feed, &self.options, &names, followed).await?;
-        tables.iter_mut().for_each(|(name, table)| table.published = pin.published.fingerprint(name));
-        self.watch.pinned(tables, partitions, followed).await;
-        let checkpoint = pin.checkpoint(&self.options.slot());
-        *self.identity.lock() = Some(pin.identity);
+        let snapshot_position =
+            snapshot_position::snapshot_position(&self.feed, &self.options, &names, followed).await?;
+        tables.iter_mut().for_each(|(name, table)| table.published = snapshot_position.published.fingerprint(name));
+        self.watch.began(tables, partitions, followed).await;
+        let checkpoint = snapshot_position.checkpoint(&self.options.slot());
+        *self.identity.lock() = Some(snapshot_position.identity);
         Ok(checkpoint)
     }
 
@@ -143,7 +144,7 @@ impl PostgresSource {
         let ancestors = head::ancestors(&mut conn, identity.timeline).await?;
         let state = slot::wait_until_free(&client, &name, self.feed.application_name()).await?;
         if let Some(state) = &state {
-            pin::refuse_foreign(state, &name, &identity.database, &self.feed)?;
+            snapshot_position::refuse_foreign(state, &name, &identity.database, &self.feed)?;
         }
         let flushed = head::flushed(&client).await?;
         let server = prove::Server { identity: &identity, flushed, ancestors: &ancestors };
@@ -151,7 +152,7 @@ impl PostgresSource {
 
         if waits_for(&setting(&mut conn, "synchronous_standby_names").await?, self.feed.application_name()) {
             tracing::warn!(
-                pipeline = self.options.stream,
+                pipeline = self.options.pipeline,
                 "synchronous_standby_names counts driftless as a standby, so commits at the source may wait for the \
                  destination: `driftless check` prints the statement that corrects this setting"
             );
@@ -196,7 +197,7 @@ impl PostgresSource {
         let mut until = self.whole_until.lock();
         if self.watch.link().is_some_and(|last| last.decode_failed()) {
             tracing::warn!(
-                pipeline = self.options.stream,
+                pipeline = self.options.pipeline,
                 "the source's server failed to decode a transaction that was still open, so driftless asks \
                  only for committed transactions until it reaches log position {flushed}"
             );
@@ -211,16 +212,16 @@ impl Source for PostgresSource {
         Box::pin(self.ask_head())
     }
 
-    fn pin(&self) -> Fut<'_, Checkpoint> {
-        Box::pin(self.make_pin(false))
+    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+        Box::pin(self.make_snapshot_position(false))
     }
 
-    fn repin(&self) -> Fut<'_, Checkpoint> {
-        Box::pin(self.make_pin(true))
+    fn resync_position(&self) -> Fut<'_, Checkpoint> {
+        Box::pin(self.make_snapshot_position(true))
     }
 
     fn kept(&self) -> Fut<'_, Option<Checkpoint>> {
-        Box::pin(pin::confirmed_checkpoint(&self.feed, &self.options))
+        Box::pin(snapshot_position::confirmed_checkpoint(&self.feed, &self.options))
     }
 
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use driftless_core::error::{Error, Result};
 use tokio_postgres::Client;
 
-use crate::admin::publication::{self, State};
+use crate::admin::publication::{self, PublicationState};
 use crate::admin::{TableName, quoted};
 use crate::catalog::{Found, Refusal};
 use crate::conn::translate;
@@ -29,7 +29,7 @@ pub(super) type Tables = BTreeMap<TableName, TableState>;
 pub(super) struct TableState {
     /// The object id, which distinguishes the table from earlier ones of the same name.
     pub(super) oid: u32,
-    /// How the table is published, see [`State::fingerprint`]; empty if unknown.
+    /// How the table is published, see [`PublicationState::fingerprint`]; empty if unknown.
     pub(super) published: String,
     /// The parts of the table's definition that show whether the stream may have missed changes, see [`fingerprint`].
     definition: String,
@@ -71,7 +71,7 @@ struct Facts<'a> {
     found: Tables,
     /// Matching tables that cannot be replicated.
     refused: &'a [Refusal],
-    state: State,
+    state: PublicationState,
     /// Published tables without a key. The server refuses updates of them.
     broken: Vec<TableName>,
     /// Unpublished tables that lack a key, or whose partitions do. Each value lists the relations without a key. If
@@ -309,8 +309,12 @@ mod tests {
         tables(names).into_keys().collect()
     }
 
-    fn published(names: &[&str]) -> State {
-        State { complete: true, tables: listed(names).into_iter().map(|t| (t, false)).collect(), ..State::default() }
+    fn published(names: &[&str]) -> PublicationState {
+        PublicationState {
+            complete: true,
+            tables: listed(names).into_iter().map(|t| (t, false)).collect(),
+            ..PublicationState::default()
+        }
     }
 
     fn facts<'a>(found: &[&str], in_publication: &[&str]) -> Facts<'a> {
@@ -358,7 +362,7 @@ mod tests {
             incomplete(&["a"]),
             "removed from the publication and added again"
         );
-        let partly = Facts { state: State { complete: false, ..published(&["a"]) }, ..facts(&["a"], &[]) };
+        let partly = Facts { state: PublicationState { complete: false, ..published(&["a"]) }, ..facts(&["a"], &[]) };
         assert_eq!(partly.compare(&known), incomplete(&["a"]), "the publication leaves out some kinds of changes");
         let unmanaged = Facts { manage: false, ..facts(&["a"], &[]) }.compare(&known);
         assert_eq!((unmanaged.incomplete, unmanaged.blocked), (listed(&["a"]), 1), "an operator must add the table");

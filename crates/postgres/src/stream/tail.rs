@@ -237,7 +237,7 @@ impl PostgresTail {
 
     /// Whether the batch holds changes or marks.
     fn has_progress(&self) -> bool {
-        self.batch.as_ref().is_some_and(|batch| !batch.is_empty() || !batch.marks().is_empty())
+        self.batch.as_ref().is_some_and(|batch| !batch.is_empty() || !batch.resume_points().is_empty())
     }
 
     fn take_batch(&mut self) -> Batch {

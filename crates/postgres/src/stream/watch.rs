@@ -31,7 +31,7 @@ use super::link::Link;
 use super::partitions::{self, Partitions};
 use super::table_changes::{self, Differences, Tables};
 use crate::admin::slot::{self, Retention, SlotState};
-use crate::admin::{pin, publication};
+use crate::admin::{publication, snapshot_position};
 use crate::catalog::{self, Found, Need, Scope};
 use crate::conn::{Endpoint, Session};
 use crate::options::Options;
@@ -90,11 +90,11 @@ impl LastCheck {
 }
 
 pub(super) struct Watch {
-    shared: Arc<Shared>,
+    shared: Arc<SlotWatchState>,
     task: Mutex<Option<JoinHandle<()>>>,
 }
 
-struct Shared {
+struct SlotWatchState {
     options: Options,
     scope: Scope,
     feed: Endpoint,
@@ -114,7 +114,8 @@ impl Watch {
     /// Creates a watch that has not started.
     pub(super) fn new(options: &Options, scope: Scope, feed: Endpoint) -> Self {
         let (link, known, awaited, problem, is_half_full) = Default::default();
-        let shared = Shared { options: options.clone(), scope, feed, link, known, awaited, problem, is_half_full };
+        let shared =
+            SlotWatchState { options: options.clone(), scope, feed, link, known, awaited, problem, is_half_full };
         Self { shared: Arc::new(shared), task: Mutex::default() }
     }
 
@@ -139,7 +140,7 @@ impl Watch {
     /// Records the tables and partitions of a pin, and starts the task. If an earlier stream still runs
     /// (`is_streaming`), keeps the record of that stream's tables instead. The next check then notices any table that
     /// this pin has added, and ends the earlier stream.
-    pub(super) async fn pinned(&self, tables: Tables, partitions: Partitions, is_streaming: bool) {
+    pub(super) async fn began(&self, tables: Tables, partitions: Partitions, is_streaming: bool) {
         let mut known = self.shared.known.lock().await;
         if !is_streaming || known.0.is_none() {
             *known = (Some(tables), Some(partitions));
@@ -175,7 +176,7 @@ impl Drop for Watch {
     }
 }
 
-async fn run(shared: Arc<Shared>) {
+async fn run(shared: Arc<SlotWatchState>) {
     let (mut held, mut failing, mut published) = (None, false, None);
     let mut before = LastCheck { retention: Retention::Fine, confirmed: None };
     for round in 0_u32.. {
@@ -189,13 +190,14 @@ async fn run(shared: Arc<Shared>) {
                 if error.code() == Some(SqlState::CANNOT_CONNECT_NOW.code()) {
                     shared.end(Fault::Transient, "cannot follow PostgreSQL: the server is shutting down");
                 }
-                let stream = &shared.options.stream;
+                let pipeline = &shared.options.pipeline;
                 // Log this only once, even if the source is away for an hour.
                 if !std::mem::replace(&mut failing, true) {
                     tracing::warn!(
-                                           pipeline = stream,
+                                           pipeline,
                                            %error,
-                                           "could not check the slot and the tables of the source; trying again every {} s",
+                                           "could not check the slot and the tables of the source; trying again every \
+                                            {} s",
                     shared.options.timing.periods.slot.as_secs_f64()
                                        );
                 }
@@ -210,7 +212,7 @@ async fn run(shared: Arc<Shared>) {
 ///
 /// Returns early if the session has ended, because the server may be shutting down. Such a server first ends all
 /// sessions, and then waits for the stream.
-async fn wait_for_next_check(shared: &Shared, held: &mut Option<Client>, published: &mut Option<String>) {
+async fn wait_for_next_check(shared: &SlotWatchState, held: &mut Option<Client>, published: &mut Option<String>) {
     let period = shared.options.timing.periods.slot;
     let next = tokio::time::Instant::now() + period;
     for tick in 1.. {
@@ -222,12 +224,12 @@ async fn wait_for_next_check(shared: &Shared, held: &mut Option<Client>, publish
             && let Err(error) = shared.check_publication(client, published).await
         {
             // The next check of the slot gets the same error, and reports it.
-            tracing::debug!(pipeline = shared.options.stream, %error, "could not check the publication");
+            tracing::debug!(pipeline = shared.options.pipeline, %error, "could not check the publication");
         }
     }
 }
 
-impl Shared {
+impl SlotWatchState {
     async fn check(&self, held: &mut Option<Client>, before: &mut LastCheck, with_tables: bool) -> Result<()> {
         if held.as_ref().is_none_or(Client::is_closed) {
             *held = Some(self.feed.session(&Session::ADMIN).await?);
@@ -251,7 +253,7 @@ impl Shared {
             Step::Nothing => {}
             Step::Warn if held_back => self.log_open_transactions(client, retained).await,
             Step::Warn => tracing::warn!(
-                pipeline = self.options.stream,
+                pipeline = self.options.pipeline,
                 retained_mib = retained >> 20,
                 limit_mib = self.options.max_retained >> 20,
                 "the slot has reached half of max_retained: check whether the destination is slow or does not answer"
@@ -291,9 +293,9 @@ impl Shared {
 
     /// Logs the open transactions that make the server keep log which driftless has already read.
     async fn log_open_transactions(&self, client: &Client, retained: u64) {
-        let open = pin::open_transactions(client).await.unwrap_or_default().join(", ");
+        let open = snapshot_position::open_transactions(client).await.unwrap_or_default().join(", ");
         tracing::warn!(
-            pipeline = self.options.stream,
+            pipeline = self.options.pipeline,
             retained_mib = retained >> 20,
             limit_mib = self.options.max_retained >> 20,
             open,
@@ -303,24 +305,24 @@ impl Shared {
     }
 
     fn set_gauges(&self, state: &SlotState) {
-        let stream = &self.options.stream;
-        gauge!(names::RETAINED, "pipeline" => stream.clone()).set(state.retained.unwrap_or(0) as f64);
-        gauge!(names::RETAINED_SAFE, "pipeline" => stream.clone())
+        let pipeline = &self.options.pipeline;
+        gauge!(names::RETAINED, "pipeline" => pipeline.clone()).set(state.retained.unwrap_or(0) as f64);
+        gauge!(names::RETAINED_SAFE, "pipeline" => pipeline.clone())
             .set(state.safe.map_or(f64::NAN, |bytes| bytes as f64));
         for word in WAL_STATUS {
             let is = if state.wal_status.as_deref() == Some(word) { 1.0 } else { 0.0 };
-            gauge!(names::WAL_STATUS, "pipeline" => stream.clone(), "status" => word).set(is);
+            gauge!(names::WAL_STATUS, "pipeline" => pipeline.clone(), "status" => word).set(is);
         }
     }
 
     /// Ends the stream, then drops the slot, and only then passes the error to the tail. If `manage.slot` is off, only
     /// logs the statement that drops the slot.
     async fn give_up(&self, client: &Client, retained: u64) -> Result<()> {
-        let (slot, stream) = (self.options.slot(), &self.options.stream);
+        let (slot, pipeline) = (self.options.slot(), &self.options.pipeline);
         let (held, limit) = (retained >> 20, self.options.max_retained >> 20);
         if !self.options.manage_slot {
             tracing::error!(
-                pipeline = stream,
+                pipeline,
                 "slot {slot} holds {held} MiB of WAL, max_retained is {limit} MiB, and manage.slot is off; run: \
                  select pg_terminate_backend(active_pid), pg_drop_replication_slot(slot_name) \
                  from pg_replication_slots where slot_name = '{slot}'"
@@ -328,7 +330,7 @@ impl Shared {
             return Ok(());
         }
         tracing::error!(
-            pipeline = stream,
+            pipeline,
             slot,
             held,
             limit,
@@ -391,14 +393,14 @@ impl Shared {
         let can_wait = !has_gap && !diff.added.is_empty();
         if !can_wait {
             *self.awaited.lock() = None;
-        } else if !self.may_pin(client).await? {
+        } else if !self.may_begin(client).await? {
             diff.postpone();
         }
         let problem = (diff.blocked > 0).then(|| {
             format!("tables of the source that match `tables` are not replicated, or not completely: {}", diff.why)
         });
         let unreplicated = diff.blocked + diff.added.len();
-        gauge!(names::UNREPLICATED, "pipeline" => self.options.stream.clone()).set(unreplicated as f64);
+        gauge!(names::UNREPLICATED, "pipeline" => self.options.pipeline.clone()).set(unreplicated as f64);
         self.set_problem(problem);
         Ok(diff)
     }
@@ -406,13 +408,13 @@ impl Shared {
     /// Whether the stream may stop now, so that a new pin can add a table. A pin must wait for all open transactions.
     /// If some stay open longer than [`PIN_WAIT`], this function returns false until those have ended. It ignores
     /// transactions that begin later, because a busy server may always have one open.
-    async fn may_pin(&self, client: &Client) -> Result<bool> {
+    async fn may_begin(&self, client: &Client) -> Result<bool> {
         let awaited = *self.awaited.lock();
         match awaited {
-            Some(number) => pin::have_ended(client, number).await,
-            None if pin::is_quick(client, PIN_WAIT).await? => Ok(true),
+            Some(number) => snapshot_position::have_ended(client, number).await,
+            None if snapshot_position::is_quick(client, PIN_WAIT).await? => Ok(true),
             None => {
-                *self.awaited.lock() = pin::next_transaction_id(client).await?;
+                *self.awaited.lock() = snapshot_position::next_transaction_id(client).await?;
                 Ok(false)
             }
         }
@@ -422,7 +424,7 @@ impl Shared {
     fn set_problem(&self, problem: Option<String>) {
         let before = std::mem::replace(&mut *self.problem.lock(), problem.clone());
         if let Some(what) = problem.filter(|what| before.as_ref() != Some(what)) {
-            tracing::error!(pipeline = self.options.stream, "{what}");
+            tracing::error!(pipeline = self.options.pipeline, "{what}");
         }
     }
 }

@@ -9,7 +9,7 @@
 use driftless_core::error::{Error, Result};
 
 use super::Lsn;
-use super::read::Reader;
+use super::read::WireReader;
 
 /// Bytes before the payload of any message: tag and length.
 pub const HEADER: usize = 5;
@@ -76,7 +76,7 @@ pub fn next(buf: &[u8]) -> Result<Option<(Frame<'_>, usize)>> {
 
 #[inline]
 fn data(body: &[u8]) -> Option<Frame<'_>> {
-    let mut body = Reader(body);
+    let mut body = WireReader(body);
     match body.u8()? {
         b'w' => {
             let start = Lsn(body.u64()?);

@@ -10,7 +10,7 @@ use driftless_core::model::Micros;
 
 use super::Lsn;
 use super::frames::EPOCH_MICROS;
-use super::read::Reader;
+use super::read::WireReader;
 
 /// A row of a table, in the protocol's `TupleData` form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ pub struct RelationColumn<'a> {
 impl<'a> Relation<'a> {
     /// Returns the table's columns, in the order of tuples.
     pub fn columns(&self) -> impl Iterator<Item = RelationColumn<'a>> + use<'a> {
-        let mut rest = Reader(self.bytes);
+        let mut rest = WireReader(self.bytes);
         (0..self.columns).map_while(move |_| relation_column(&mut rest))
     }
 }
@@ -171,7 +171,7 @@ pub struct Relations<'a>(&'a [u8]);
 impl Relations<'_> {
     /// Returns the oids, in order.
     pub fn oids(&self) -> impl Iterator<Item = u32> {
-        let mut rest = Reader(self.0);
+        let mut rest = WireReader(self.0);
         std::iter::from_fn(move || rest.u32())
     }
 }
@@ -181,7 +181,7 @@ pub const TABLE_WITHIN: usize = 1 + 4 + 4;
 
 /// Returns the oid of a change's table, from the first [`TABLE_WITHIN`] bytes.
 pub fn table_of(head: &[u8], streamed: bool) -> Option<u32> {
-    let mut rest = Reader(head);
+    let mut rest = WireReader(head);
     if !matches!(rest.u8()?, b'I' | b'U' | b'D') {
         return None;
     }
@@ -198,7 +198,7 @@ pub fn table_of(head: &[u8], streamed: bool) -> Option<u32> {
 /// Corrupt if `message` is not a message of protocol versions 1 to 4, or if bytes are missing or left over.
 #[inline]
 pub fn parse(message: &[u8], streamed: bool) -> Result<(u32, Message<'_>)> {
-    let mut rest = Reader(message);
+    let mut rest = WireReader(message);
     parse_from(&mut rest, streamed).filter(|_| rest.0.is_empty()).ok_or_else(|| {
         let kind = message.first().map_or_else(String::new, |&kind| format!(" of kind {:?}", char::from(kind)));
         Error::corrupt(format!("cannot read the PostgreSQL stream: a message{kind} is damaged or unknown"))
@@ -206,7 +206,7 @@ pub fn parse(message: &[u8], streamed: bool) -> Result<(u32, Message<'_>)> {
 }
 
 #[inline]
-fn parse_from<'a>(rest: &mut Reader<'a>, streamed: bool) -> Option<(u32, Message<'a>)> {
+fn parse_from<'a>(rest: &mut WireReader<'a>, streamed: bool) -> Option<(u32, Message<'a>)> {
     let kind = rest.u8()?;
     let carries_xid = streamed && matches!(kind, b'R' | b'Y' | b'I' | b'U' | b'D' | b'T' | b'M');
     let xid = if carries_xid { rest.u32()? } else { 0 };
@@ -234,7 +234,7 @@ fn parse_from<'a>(rest: &mut Reader<'a>, streamed: bool) -> Option<(u32, Message
     Some((xid, message))
 }
 
-fn parse_rare<'a>(kind: u8, rest: &mut Reader<'a>) -> Option<Message<'a>> {
+fn parse_rare<'a>(kind: u8, rest: &mut WireReader<'a>) -> Option<Message<'a>> {
     Some(match kind {
         b'Y' => Message::Type { oid: rest.u32()?, schema: rest.text()?, name: rest.text()? },
         b'O' => {
@@ -273,7 +273,7 @@ fn parse_rare<'a>(kind: u8, rest: &mut Reader<'a>) -> Option<Message<'a>> {
 }
 
 #[inline]
-fn update<'a>(rest: &mut Reader<'a>) -> Option<Message<'a>> {
+fn update<'a>(rest: &mut WireReader<'a>) -> Option<Message<'a>> {
     let relation = rest.u32()?;
     let old = match rest.0.first()? {
         b'N' => Old::Same,
@@ -282,14 +282,14 @@ fn update<'a>(rest: &mut Reader<'a>) -> Option<Message<'a>> {
     Some(Message::Update { relation, old, new: new_tuple(rest)? })
 }
 
-fn truncate<'a>(rest: &mut Reader<'a>) -> Option<Message<'a>> {
+fn truncate<'a>(rest: &mut WireReader<'a>) -> Option<Message<'a>> {
     let count = rest.u32()?;
     rest.u8()?;
     let oids = rest.take((count as usize).checked_mul(4)?)?;
     Some(Message::Truncate(Relations(oids)))
 }
 
-fn relation<'a>(rest: &mut Reader<'a>) -> Option<Relation<'a>> {
+fn relation<'a>(rest: &mut WireReader<'a>) -> Option<Relation<'a>> {
     let (oid, schema, name) = (rest.u32()?, rest.text()?, rest.text()?);
     let (identity, columns) = (rest.u8()?, rest.u16()?);
     let bytes = rest.0;
@@ -299,16 +299,16 @@ fn relation<'a>(rest: &mut Reader<'a>) -> Option<Relation<'a>> {
     Some(Relation { oid, schema, name, identity, columns, bytes })
 }
 
-fn relation_column<'a>(rest: &mut Reader<'a>) -> Option<RelationColumn<'a>> {
+fn relation_column<'a>(rest: &mut WireReader<'a>) -> Option<RelationColumn<'a>> {
     let key = rest.u8()? & 1 != 0;
     Some(RelationColumn { key, name: rest.text()?, type_oid: rest.u32()?, typmod: rest.i32()? })
 }
 
-fn micros(rest: &mut Reader<'_>) -> Option<Micros> {
+fn micros(rest: &mut WireReader<'_>) -> Option<Micros> {
     rest.i64()?.checked_add(EPOCH_MICROS)
 }
 
-fn old_tuple<'a>(rest: &mut Reader<'a>) -> Option<Old<'a>> {
+fn old_tuple<'a>(rest: &mut WireReader<'a>) -> Option<Old<'a>> {
     match rest.u8()? {
         b'K' => tuple(rest).map(Old::Key),
         b'O' => tuple(rest).map(Old::Row),
@@ -317,7 +317,7 @@ fn old_tuple<'a>(rest: &mut Reader<'a>) -> Option<Old<'a>> {
 }
 
 #[inline]
-fn new_tuple<'a>(rest: &mut Reader<'a>) -> Option<Tuple<'a>> {
+fn new_tuple<'a>(rest: &mut WireReader<'a>) -> Option<Tuple<'a>> {
     if rest.u8()? != b'N' {
         return None;
     }
@@ -325,7 +325,7 @@ fn new_tuple<'a>(rest: &mut Reader<'a>) -> Option<Tuple<'a>> {
 }
 
 #[inline]
-fn tuple<'a>(rest: &mut Reader<'a>) -> Option<Tuple<'a>> {
+fn tuple<'a>(rest: &mut WireReader<'a>) -> Option<Tuple<'a>> {
     let whole = rest.0;
     let columns = rest.u16()?;
     let mut has_omitted = false;

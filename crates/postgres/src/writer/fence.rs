@@ -25,11 +25,11 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// Ends the sessions that hold the lane's lock.  Skips sessions that driftless' role may not end. Ends no session if
-/// the lane has a later epoch than the caller. Parameters: stream, lane, the caller's epoch.
+/// the lane has a later epoch than the caller. Parameters: pipeline, lane, the caller's epoch.
 const END: &str = "\
     select pg_terminate_backend(a.pid) from pg_stat_activity a join pg_roles r on r.oid = a.usesysid \
     where a.pid <> pg_backend_pid() \
-    and not exists (select from driftless.lane where stream = $1::text and lane = $2::int and epoch > $3::bigint) \
+    and not exists (select from driftless.lane where pipeline = $1::text and lane = $2::int and epoch > $3::bigint) \
     and a.pid in (select pid from pg_locks where locktype = 'advisory' and objsubid = 2 and granted \
             and database = (select oid from pg_database where datname = current_database()) \
             and classid = hashtext('driftless lane ' || $1::text)::oid and ($2::int is null or objid = $2::int::oid)) \
@@ -37,29 +37,29 @@ const END: &str = "\
     and (pg_has_role(a.usesysid, 'usage') or pg_has_role('pg_signal_backend', 'usage'))";
 
 /// SQL expression that takes the lane's lock for this session. It is part of a statement that updates the lane's row.
-/// Parameters: stream, lane.
+/// Parameters: pipeline, lane.
 pub const HOLD: &str = "pg_advisory_lock_shared(hashtext('driftless lane ' || $1::text), $2::int)";
 
-/// Records this session's server process for the lane; returns the lane's commit number. Parameters: stream, lane,
+/// Records this session's server process for the lane; returns the lane's commit number. Parameters: pipeline, lane,
 /// epoch.
 const RECORD: &str = "\
     update driftless.lane set backend_pid = pg_backend_pid(), refreshed = now() \
-    where stream = $1::text and lane = $2::int and epoch = $3 returning number";
+    where pipeline = $1::text and lane = $2::int and epoch = $3 returning number";
 
 /// Ends the sessions that write for a lane, and waits until they are gone. `lane` is `(number, epoch)`, or `None` for
 /// all lanes. If the lane already has a later epoch than `epoch`, ends no session.
 ///
 /// # Errors
 /// Transient if a session does not end in time.
-pub async fn end_sessions(client: &Client, stream: &str, lane: Option<(i32, i64)>) -> Result<()> {
+pub async fn end_sessions(client: &Client, pipeline: &str, lane: Option<(i32, i64)>) -> Result<()> {
     let (lane, epoch) = lane.unzip();
-    let attempt = format!("end the session that previously wrote pipeline {stream}");
+    let attempt = format!("end the session that previously wrote pipeline {pipeline}");
     let broken = |error| translate(&error, &attempt);
     let end = async {
         loop {
             // Within a transaction, the server would return the same list of sessions each time.
             client.batch_execute("select pg_stat_clear_snapshot()").await.map_err(broken)?;
-            let left = client.query(END, &[&stream, &lane, &epoch]).await.map_err(broken)?;
+            let left = client.query(END, &[&pipeline, &lane, &epoch]).await.map_err(broken)?;
             if left.is_empty() {
                 return Ok(());
             }
@@ -75,30 +75,30 @@ pub async fn end_sessions(client: &Client, stream: &str, lane: Option<(i32, i64)
 ///
 /// # Errors
 /// Fenced if another epoch has begun. StageLost if the destination has lost commits, as after a failover to a replica
-/// that lagged; the stream then continues from what that replica has.
-pub async fn rejoin(client: &Client, stream: &str, lane: i32, epoch: i64, landed: u64) -> Result<u64> {
-    end_sessions(client, stream, Some((lane, epoch))).await?;
-    let broken = |error| translate(&error, format!("resume lane {lane} of pipeline {stream}"));
-    let row = client.query_opt(&format!("{RECORD}, {HOLD}"), &[&stream, &lane, &epoch]).await.map_err(broken)?;
+/// that lagged; the pipeline then continues from what that replica has.
+pub async fn rejoin(client: &Client, pipeline: &str, lane: i32, epoch: i64, landed: u64) -> Result<u64> {
+    end_sessions(client, pipeline, Some((lane, epoch))).await?;
+    let broken = |error| translate(&error, format!("resume lane {lane} of pipeline {pipeline}"));
+    let row = client.query_opt(&format!("{RECORD}, {HOLD}"), &[&pipeline, &lane, &epoch]).await.map_err(broken)?;
     let number = row.map(|row| unsigned(get(&row, 0)?)).transpose()?;
     let is_behind = match number {
         Some(number) => number < landed,
         None => {
-            let text = "select from driftless.lane where stream = $1 and lane = $2 and epoch < $3";
-            client.query_opt(text, &[&stream, &lane, &epoch]).await.map_err(broken)?.is_some()
+            let text = "select from driftless.lane where pipeline = $1 and lane = $2 and epoch < $3";
+            client.query_opt(text, &[&pipeline, &lane, &epoch]).await.map_err(broken)?.is_some()
         }
     };
     if is_behind {
         let what = format!(
-            "cannot write to the destination: it has lost commits of lane {lane} of pipeline {stream}, as after a \
+            "cannot write to the destination: it has lost commits of lane {lane} of pipeline {pipeline}, as after a \
              failover to a replica that lagged"
         );
         return Err(Error::new(Fault::StageLost, what));
     }
-    number.ok_or_else(|| fenced(stream, lane))
+    number.ok_or_else(|| fenced(pipeline, lane))
 }
 
 /// Returns the error for a lane that another process has claimed.
-pub fn fenced(stream: &str, lane: i32) -> Error {
-    Error::fenced(format!("cannot write to lane {lane} of pipeline {stream}: another process has claimed the lane"))
+pub fn fenced(pipeline: &str, lane: i32) -> Error {
+    Error::fenced(format!("cannot write to lane {lane} of pipeline {pipeline}: another process has claimed the lane"))
 }

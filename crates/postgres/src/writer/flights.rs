@@ -15,7 +15,7 @@ use driftless_core::model::Commit;
 use driftless_core::source::Fut;
 use tokio::sync::mpsc;
 
-use super::lane::Lane;
+use super::lane::PgLane;
 use super::pipeline::Failure;
 use super::{Done, Job};
 
@@ -46,7 +46,7 @@ enum Outcome {
 }
 
 /// Runs the jobs of a lane until the channel is closed.
-pub(super) async fn work(mut lane: Lane, mut jobs: mpsc::UnboundedReceiver<Job>) {
+pub(super) async fn work(mut lane: PgLane, mut jobs: mpsc::UnboundedReceiver<Job>) {
     let mut flights = VecDeque::new();
     loop {
         let job = tokio::select! {
@@ -84,7 +84,7 @@ pub(super) async fn work(mut lane: Lane, mut jobs: mpsc::UnboundedReceiver<Job>)
 
 /// Sends a commit. `before` is the number of earlier commits in flight. If `before` is `None`, sends nothing: the
 /// commit then waits until the earlier commits are answered.
-async fn send(lane: &mut Lane, commit: Arc<Commit>, done: Done, before: Option<usize>) -> Flight {
+async fn send(lane: &mut PgLane, commit: Arc<Commit>, done: Done, before: Option<usize>) -> Flight {
     let sent = match before {
         Some(before) => Box::pin(lane.send_pipelined(&commit, before)).await,
         None => Ok(None),
@@ -113,7 +113,7 @@ async fn oldest_answer(flights: &mut VecDeque<Flight>) -> Outcome {
 }
 
 /// Handles the answer to the oldest commit. After a refusal, that commit and all later ones are tried again one by one.
-async fn handle_answer(lane: &mut Lane, flights: &mut VecDeque<Flight>, end: Outcome) {
+async fn handle_answer(lane: &mut PgLane, flights: &mut VecDeque<Flight>, end: Outcome) {
     if matches!(end, Outcome::Landed) {
         let Some(flight) = flights.pop_front() else { return };
         lane.landed(&flight.commit);

@@ -38,15 +38,15 @@ enum Staged {
     Lost,
 }
 
-/// One lane of a stream, under the epoch of one claim.
-pub struct Lane {
+/// One lane of a pipeline, under the epoch of one claim.
+pub struct PgLane {
     /// The destination.
     pub destination: Arc<Destination>,
-    /// Name of the stream.
-    pub stream: String,
+    /// Name of the pipeline.
+    pub pipeline: String,
     lane: i32,
     epoch: i64,
-    /// Whether the destination's tables may hold rows that the stream did not write.
+    /// Whether the destination's tables may hold rows that the pipeline did not write.
     foreign: bool,
     session: Option<Session>,
     bindings: Bindings,
@@ -63,7 +63,7 @@ pub struct Lane {
     staged: Staged,
 }
 
-impl Lane {
+impl PgLane {
     /// Creates the lane that `session` has claimed, in the state that `record` describes.
     pub fn new(
         destination: &Arc<Destination>,
@@ -74,7 +74,7 @@ impl Lane {
     ) -> Self {
         Self {
             destination: Arc::clone(destination),
-            stream: claim.stream.as_str().to_owned(),
+            pipeline: claim.pipeline.as_str().to_owned(),
             lane: i32::from(claim.lane),
             epoch: record.epoch.cast_signed(),
             foreign,
@@ -124,7 +124,7 @@ impl Lane {
 
     fn commit_state(&self, number: u64) -> Result<CommitState> {
         let state = CommitState::of(self.number, number, self.highest);
-        let attempt = || format!("apply commit {number} on lane {} of pipeline {}", self.lane, self.stream);
+        let attempt = || format!("apply commit {number} on lane {} of pipeline {}", self.lane, self.pipeline);
         state.map_err(|error| error.during(attempt()))
     }
 
@@ -150,7 +150,7 @@ impl Lane {
             let session = Session::open(&self.destination).await?;
             // A crash of the server empties unlogged tables.
             refuse_unlogged(&session, &self.destination).await?;
-            self.number = fence::rejoin(&session.client, &self.stream, self.lane, self.epoch, self.number).await?;
+            self.number = fence::rejoin(&session.client, &self.pipeline, self.lane, self.epoch, self.number).await?;
             self.bindings = Bindings::default();
             self.session = Some(session);
         }
@@ -167,7 +167,7 @@ impl Lane {
 
     fn stage_lost(&mut self) -> Error {
         self.staged = Staged::Nothing;
-        let attempt = format!("write to lane {} of pipeline {}", self.lane, self.stream);
+        let attempt = format!("write to lane {} of pipeline {}", self.lane, self.pipeline);
         Error::new(Fault::StageLost, "the open transaction was lost with its connection").during(attempt)
     }
 
@@ -205,7 +205,7 @@ impl Lane {
         };
         match opened {
             Ok(()) => self.staged = Staged::Open,
-            Err(Failure::Stale) => return Err(fence::fenced(&self.stream, self.lane)),
+            Err(Failure::Stale) => return Err(fence::fenced(&self.pipeline, self.lane)),
             Err(failure) => {
                 self.session = None;
                 return Err(failure.into_error());
@@ -287,7 +287,7 @@ impl Lane {
         }
     }
 
-    /// Sends changes like [`Lane::send`], and waits for the answers.
+    /// Sends changes like [`PgLane::send`], and waits for the answers.
     async fn attempt(&mut self, changes: &Changes, whole: Option<&Commit>, way: Way) -> Result<(), Failure> {
         let sent = self.send(changes, whole, way).await?;
         let out_of_sync = sent.out_of_sync;
@@ -339,7 +339,7 @@ impl Lane {
     /// record holds the previous commit number.
     ///
     /// # Errors
-    /// As [`Lane::commit`]. The transaction that was begun may still be open.
+    /// As [`PgLane::commit`]. The transaction that was begun may still be open.
     pub async fn send_pipelined(&mut self, commit: &Commit, before: usize) -> Result<Option<Sent>> {
         if before == 0 {
             self.ready().await?;
@@ -354,13 +354,13 @@ impl Lane {
         self.send(&commit.changes, Some(commit), Way::Direct).await.map(Some)
     }
 
-    /// Records that `commit`, which [`Lane::send_pipelined`] has sent, has landed.
+    /// Records that `commit`, which [`PgLane::send_pipelined`] has sent, has landed.
     pub fn landed(&mut self, commit: &Commit) {
         self.number = commit.number;
     }
 
-    /// Rolls back after a commit from [`Lane::send_pipelined`] has failed. At this point, all later commits have failed
-    /// too, and their answers were read. Afterwards the session has no open transaction, or is closed.
+    /// Rolls back after a commit from [`PgLane::send_pipelined`] has failed. At this point, all later commits have
+    /// failed too, and their answers were read. Afterwards the session has no open transaction, or is closed.
     pub async fn clean_up(&mut self, out_of_sync: bool) {
         if out_of_sync {
             self.session = None;
@@ -427,7 +427,7 @@ impl Lane {
     fn identity(&self) -> Vec<Parameter> {
         let buffers = &self.buffers;
         vec![
-            Parameter::raw(self.stream.as_bytes(), buffers),
+            Parameter::raw(self.pipeline.as_bytes(), buffers),
             Parameter::raw(&self.lane.to_be_bytes(), buffers),
             Parameter::raw(&self.epoch.to_be_bytes(), buffers),
         ]
@@ -447,17 +447,17 @@ impl Lane {
     /// Finds out why the lane's record refused commit `number`. Returns no error if the commit has already landed.
     async fn check_refused_commit(&mut self, number: u64) -> Result<()> {
         self.ready().await?;
-        let Some(session) = &self.session else { return Err(fence::fenced(&self.stream, self.lane)) };
-        let text = "select number from driftless.lane where stream = $1 and lane = $2 and epoch = $3";
-        let found = session.client.query_opt_scalar(text, &[&self.stream, &self.lane, &self.epoch]).await;
+        let Some(session) = &self.session else { return Err(fence::fenced(&self.pipeline, self.lane)) };
+        let text = "select number from driftless.lane where pipeline = $1 and lane = $2 and epoch = $3";
+        let found = session.client.query_opt_scalar(text, &[&self.pipeline, &self.lane, &self.epoch]).await;
         let found = found.map_err(|error| translate(&error, "read the lane's record"))?;
-        self.number = unsigned(found.ok_or_else(|| fence::fenced(&self.stream, self.lane))?)?;
+        self.number = unsigned(found.ok_or_else(|| fence::fenced(&self.pipeline, self.lane))?)?;
         match self.commit_state(number)? {
             CommitState::Landed => Ok(()),
             CommitState::Next => Err(Error::bug(format!(
                 "cannot apply commit {number} on lane {} of pipeline {}: the destination refused the number, although \
                  the lane's record expects it",
-                self.lane, self.stream
+                self.lane, self.pipeline
             ))),
         }
     }

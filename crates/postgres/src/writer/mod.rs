@@ -39,7 +39,7 @@ use driftless_core::model::{Changes, Commit};
 use driftless_core::sink::Writer;
 use driftless_core::source::Fut;
 use driftless_core::telemetry::waits::of_pipeline;
-use lane::Lane;
+use lane::PgLane;
 use tokio::sync::{mpsc, oneshot};
 
 /// Sends a job's result to the caller, which may have stopped waiting for it.
@@ -59,10 +59,10 @@ pub struct PgWriter {
 
 impl PgWriter {
     /// Starts the task of a claimed lane. When the writer is dropped, the task ends, and its session with it.
-    pub fn start(lane: Lane) -> Self {
+    pub fn start(lane: PgLane) -> Self {
         let (jobs, inbox) = mpsc::unbounded_channel();
         let destination = Arc::clone(&lane.destination);
-        tokio::spawn(of_pipeline(lane.stream.as_str().into(), flights::work(lane, inbox)));
+        tokio::spawn(of_pipeline(lane.pipeline.as_str().into(), flights::work(lane, inbox)));
         Self { jobs, destination }
     }
 

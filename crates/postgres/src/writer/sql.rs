@@ -175,19 +175,19 @@ pub fn copy(table: &str, columns: &[&str], form: Form) -> String {
 
 /// Raises the commit number in the lane's record by compare-and-set, and writes the lane's positions. Returns one row
 /// if the record has this epoch and the previous commit number; otherwise fails with a division by zero. Parameters:
-/// stream, lane, epoch, number, partitions to forget, partitions to write, and their positions.
+/// pipeline, lane, epoch, number, partitions to forget, partitions to write, and their positions.
 pub const ADVANCE: &str = "\
     with cas as (update driftless.lane set number = $4::bigint, refreshed = now() \
-        where stream = $1::text and lane = $2::int and epoch = $3::bigint and number = $4::bigint - 1 returning 1), \
+        where pipeline = $1::text and lane = $2::int and epoch = $3::bigint and number = $4::bigint - 1 returning 1), \
     gone as (delete from driftless.position \
-        where stream = $1::text and lane = $2::int and partition = any($5::text[]) and partition <> all($6::text[]) and exists (select from cas)), \
-    moved as (insert into driftless.position (stream, lane, partition, position) \
+        where pipeline = $1::text and lane = $2::int and partition = any($5::text[]) and partition <> all($6::text[]) and exists (select from cas)), \
+    moved as (insert into driftless.position (pipeline, lane, partition, position) \
         select $1::text, $2::int, p, q from unnest($6::text[], $7::text[]) as u(p, q) where exists (select from cas) \
-        on conflict (stream, lane, partition) do update set position = excluded.position) \
+        on conflict (pipeline, lane, partition) do update set position = excluded.position) \
     select 1 / (select count(*) from cas)";
 
-/// Fails with a division by zero if the lane does not have this epoch. Parameters: stream, lane, epoch.
-pub const OWNED: &str = "select 1 / (select count(*) from driftless.lane where stream = $1::text and lane = $2::int and epoch = $3::bigint)";
+/// Fails with a division by zero if the lane does not have this epoch. Parameters: pipeline, lane, epoch.
+pub const OWNED: &str = "select 1 / (select count(*) from driftless.lane where pipeline = $1::text and lane = $2::int and epoch = $3::bigint)";
 
 /// Sets sequences to values, within their bounds. Skips a sequence that the destination lacks or the role may not set;
 /// `verify` finds these. Parameters: schemas, names and values.

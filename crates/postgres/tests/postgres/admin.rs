@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use driftless_core::error::{Error, Fault};
 use driftless_core::model::Checkpoint;
 use driftless_core::source::Source as _;
-use driftless_postgres::admin::{TableName, head, pin, prove, publication, slot};
+use driftless_postgres::admin::{TableName, head, prove, publication, slot, snapshot_position};
 use driftless_postgres::wire::lsn::Lsn;
 use driftless_postgres::{Endpoint, Options, PostgresSource, ReplicationConn, Session};
 use driftless_testkit::pg;
@@ -39,8 +39,8 @@ impl Fixture {
         self.psql(&format!("select {column} from pg_replication_slots where slot_name = '{}'", self.options.slot()))
     }
 
-    async fn pin(&self) -> Result<pin::Pin, Error> {
-        pin::pin(&self.endpoint, &self.options, &names(&["a"]), false).await
+    async fn snapshot_position(&self) -> Result<snapshot_position::SnapshotPosition, Error> {
+        snapshot_position::snapshot_position(&self.endpoint, &self.options, &names(&["a"]), false).await
     }
 
     async fn client(&self) -> Client {
@@ -78,7 +78,7 @@ fn names(tables: &[&str]) -> Vec<TableName> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pin_creates_publication_and_slot_only_once() {
     let f = Fixture::new("pinned");
-    let first = f.pin().await.unwrap();
+    let first = f.snapshot_position().await.unwrap();
     assert!(first.made_slot);
     assert_eq!(f.slot("plugin || ' ' || temporary || ' ' || active"), "pgoutput false false");
     assert_eq!(f.psql("select tablename from pg_publication_tables"), "a");
@@ -86,7 +86,7 @@ async fn a_pin_creates_publication_and_slot_only_once() {
     let before: Lsn = f.slot("confirmed_flush_lsn").parse().unwrap();
     assert!(before <= first.at, "{before} {}", first.at);
     f.psql("insert into a values (2, 'y')");
-    let second = f.pin().await.unwrap();
+    let second = f.snapshot_position().await.unwrap();
     assert!(!second.made_slot && second.at > first.at);
     assert_eq!(f.slot("confirmed_flush_lsn"), before.to_string());
     let id = f.psql("select system_identifier from pg_control_system()");
@@ -101,19 +101,22 @@ async fn a_pin_creates_publication_and_slot_only_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pin_waits_only_for_transactions_that_were_already_open() {
     let f = Fixture::new("waiting");
-    f.pin().await.unwrap();
+    f.snapshot_position().await.unwrap();
     let writer = f.endpoint.session(&Session::WRITE).await.unwrap();
     writer.batch_execute("begin; insert into a values (7, 'open')").await.unwrap();
-    let pin = f.pin();
-    tokio::pin!(pin);
+    let snapshot_position = f.snapshot_position();
+    tokio::pin!(snapshot_position);
     assert!(
-        tokio::time::timeout(Duration::from_millis(600), pin.as_mut()).await.is_err(),
+        tokio::time::timeout(Duration::from_millis(600), snapshot_position.as_mut()).await.is_err(),
         "the pin must wait for the open transaction"
     );
     let other = f.endpoint.session(&Session::WRITE).await.unwrap();
     other.batch_execute("begin; insert into a values (8, 'later')").await.unwrap();
     writer.batch_execute("commit").await.unwrap();
-    tokio::time::timeout(PATIENCE, pin).await.expect("the pin must not wait for later transactions").unwrap();
+    tokio::time::timeout(PATIENCE, snapshot_position)
+        .await
+        .expect("the pin must not wait for later transactions")
+        .unwrap();
     other.batch_execute("rollback").await.unwrap();
 }
 
@@ -180,16 +183,16 @@ async fn a_foreign_or_busy_slot_is_refused() {
     let f = Fixture::new("foreign");
     let name = f.options.slot();
     f.psql(&format!("select pg_create_logical_replication_slot('{name}', 'test_decoding')"));
-    let error = f.pin().await.unwrap_err();
+    let error = f.snapshot_position().await.unwrap_err();
     assert!(error.fault() == Fault::Refused && error.to_string().contains("test_decoding"), "{error}");
     f.psql(&format!("select pg_drop_replication_slot('{name}')"));
-    f.pin().await.unwrap();
+    f.snapshot_position().await.unwrap();
     // First a reader with another application name, then one with ours.
-    for (stream, fault) in [("another", Fault::Refused), (f.options.stream.as_str(), Fault::Transient)] {
+    for (stream, fault) in [("another", Fault::Refused), (f.options.pipeline.as_str(), Fault::Transient)] {
         let options = pg_options(stream, f.options.conn_string.clone());
         let mut reader = Endpoint::new(&options).unwrap().replication().await.unwrap();
         start(&mut reader, &f.options).await;
-        let error = f.pin().await.unwrap_err();
+        let error = f.snapshot_position().await.unwrap_err();
         assert_eq!(error.fault(), fault, "{error}");
         assert!(error.to_string().contains("reads the slot"), "{error}");
         drop(reader);
@@ -219,13 +222,13 @@ async fn start(conn: &mut ReplicationConn, options: &Options) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_recreated_or_missing_slot_is_a_gap() {
     let f = Fixture::new("lost");
-    let checkpoint = f.pin().await.unwrap().checkpoint(&f.options.slot());
+    let checkpoint = f.snapshot_position().await.unwrap().checkpoint(&f.options.slot());
     let client = f.client().await;
     slot::drop(&client, &f.options.slot()).await.unwrap();
     let error = f.prove(&checkpoint).await.unwrap_err();
     assert_eq!(error.fault(), Fault::PositionLost, "{error}");
     f.psql("insert into a select g, 'x' from generate_series(10, 20) g");
-    f.pin().await.unwrap();
+    f.snapshot_position().await.unwrap();
     let error = f.prove(&checkpoint).await.unwrap_err();
     assert_eq!(error.fault(), Fault::PositionLost, "{error}");
     assert!(error.to_string().contains("created again"), "{error}");
@@ -237,7 +240,7 @@ async fn a_slot_that_lost_its_log_is_replaced_by_the_next_pin() {
     let options = pg_options("small", server.url("postgres"));
     let endpoint = Endpoint::new(&options).unwrap();
     server.psql("postgres", "create table a (id int primary key, v text)");
-    let first = pin::pin(&endpoint, &options, &names(&["a"]), false).await.unwrap();
+    let first = snapshot_position::snapshot_position(&endpoint, &options, &names(&["a"]), false).await.unwrap();
     let client = endpoint.session(&Session::ADMIN).await.unwrap();
     let deadline = Instant::now() + PATIENCE;
     let state = loop {
@@ -251,7 +254,7 @@ async fn a_slot_that_lost_its_log_is_replaced_by_the_next_pin() {
         assert!(Instant::now() < deadline, "{state:?}");
     };
     assert_eq!(state.wal_status.as_deref(), Some("lost"));
-    let second = pin::pin(&endpoint, &options, &names(&["a"]), false).await.unwrap();
+    let second = snapshot_position::snapshot_position(&endpoint, &options, &names(&["a"]), false).await.unwrap();
     assert!(second.made_slot && second.at > first.at);
     let state = slot::inspect(&client, &options.slot()).await.unwrap().unwrap();
     assert!(state.why_unreadable().is_none() && state.retained.is_some(), "{state:?}");
@@ -295,22 +298,22 @@ async fn printed_statements_create_what_driftless_may_not() {
     let error = publication::ensure(&client, &name, &tables, false).await.unwrap_err();
     assert_eq!(error.fault(), Fault::Config);
     let unmanaged = Options { manage_slot: false, manage_publication: false, ..f.options.clone() };
-    assert!(pin::pin(&f.endpoint, &unmanaged, &tables, false).await.is_err());
+    assert!(snapshot_position::snapshot_position(&f.endpoint, &unmanaged, &tables, false).await.is_err());
     assert_eq!(f.psql("select count(*) from pg_publication"), "0", "P8: driftless must not create a publication");
     let role = format!("{}_weak", f.database);
     f.psql(&format!("create role {role} login replication password 'planted-weak'; grant select on a to {role}"));
     let conn_string =
         format!("host=127.0.0.1 port={} dbname={} user={role} password=planted-weak", pg::primary().port, f.database);
-    let weak = pg_options(f.options.stream.clone(), conn_string);
+    let weak = pg_options(f.options.pipeline.clone(), conn_string);
     let endpoint = Endpoint::new(&weak).unwrap();
-    let error = pin::pin(&endpoint, &weak, &tables, false).await.unwrap_err().to_string();
+    let error = snapshot_position::snapshot_position(&endpoint, &weak, &tables, false).await.unwrap_err().to_string();
     let statement = error.split("run as the owner of the tables: ").nth(1).expect(&error);
     f.psql(statement);
-    pin::pin(&endpoint, &weak, &tables, false).await.unwrap();
+    snapshot_position::snapshot_position(&endpoint, &weak, &tables, false).await.unwrap();
     let slot_statement = slot::statement(&f.options.slot());
     slot::drop(&client, &f.options.slot()).await.unwrap();
     f.psql(&slot_statement);
-    assert!(!pin::pin(&f.endpoint, &unmanaged, &tables, false).await.unwrap().made_slot);
+    assert!(!snapshot_position::snapshot_position(&f.endpoint, &unmanaged, &tables, false).await.unwrap().made_slot);
     f.psql(&format!("drop owned by {role}; drop role {role}"));
 }
 
@@ -320,7 +323,7 @@ async fn after_a_failover_only_positions_before_the_fork_are_valid() {
     let options = pg_options("failover", server.url("postgres"));
     let f = Fixture { database: "postgres".into(), endpoint: Endpoint::new(&options).unwrap(), options };
     server.psql("postgres", "create table a (id int primary key, v text)");
-    let before = f.pin().await.unwrap();
+    let before = f.snapshot_position().await.unwrap();
     assert_eq!(before.identity.timeline, 1);
     // A promoted standby has the same history up to the fork, and a new timeline after it.
     server.stop();
@@ -341,14 +344,14 @@ async fn after_a_failover_only_positions_before_the_fork_are_valid() {
     let fork = ancestors[0].at;
     assert!(before.at <= fork);
     assert_eq!(f.prove(&before.checkpoint(&f.options.slot())).await.unwrap(), before.at);
-    let beyond = pin::Pin { at: Lsn(fork.0 + 8), ..before.clone() };
+    let beyond = snapshot_position::SnapshotPosition { at: Lsn(fork.0 + 8), ..before.clone() };
     let error = f.prove(&beyond.checkpoint(&f.options.slot())).await.unwrap_err();
     assert!(error.fault() == Fault::PositionLost && error.to_string().contains("timeline 1"), "{error}");
-    let ahead = pin::Pin { at: Lsn(fork.0 + (1 << 40)), ..before };
+    let ahead = snapshot_position::SnapshotPosition { at: Lsn(fork.0 + (1 << 40)), ..before };
     let error = f.prove(&ahead.checkpoint(&f.options.slot())).await.unwrap_err();
     assert!(error.to_string().contains("lacks changes that driftless has read"), "{error}");
     // The old slot holds no position after the fork.
-    let after = f.pin().await.unwrap();
+    let after = f.snapshot_position().await.unwrap();
     assert_eq!(f.prove(&after.checkpoint(&f.options.slot())).await.unwrap(), after.at);
-    assert!(after.at > fork && after.made_slot && !f.pin().await.unwrap().made_slot);
+    assert!(after.at > fork && after.made_slot && !f.snapshot_position().await.unwrap().made_slot);
 }

@@ -45,7 +45,7 @@ async fn a_missing_publication_is_a_warning_once_a_stream_exists() {
     server.psql(&database, "create table a (id int primary key)");
     let options = raw(&database, "postgres", pg::PASSWORD);
     let source = PostgresSource::new(&options).unwrap();
-    source.pin().await.unwrap();
+    source.snapshot_position().await.unwrap();
     let findings = check::source(&options).await;
     assert!(has(&findings, Level::Note, "publishes exactly the replicated tables"), "{findings:?}");
     server.psql(&database, &format!("drop publication {}", options.publication()));
@@ -66,7 +66,7 @@ async fn check_refuses_a_slot_of_another_database_as_run_does() {
     server.psql(&other, &format!("select pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
     let belongs = format!("it belongs to database \"{other}\"");
     assert!(has(&check::source(&options).await, Level::Error, &belongs));
-    let refused = PostgresSource::new(&options).unwrap().pin().await.unwrap_err();
+    let refused = PostgresSource::new(&options).unwrap().snapshot_position().await.unwrap_err();
     assert!(refused.to_string().contains(&belongs), "{refused}");
     server.psql(&other, &format!("select pg_drop_replication_slot('{slot}')"));
     server.psql(&database, &format!("drop publication if exists {}", options.publication()));

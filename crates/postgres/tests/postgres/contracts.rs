@@ -62,7 +62,7 @@ async fn rig() -> Rig {
     let endpoint = Endpoint::new(&source_options).unwrap();
     let scope = Scope::of(&source_options).unwrap();
     Rig {
-        stream: driftless_testkit::conformance::stream(),
+        pipeline: driftless_testkit::conformance::pipeline(),
         source: Arc::new(PostgresSource::new(&source_options).unwrap()),
         store: Arc::new(PgStore::source(&endpoint, scope, Need::Scan)),
         sink: Arc::new(PgSink::new(&sink_options).unwrap()),
@@ -75,4 +75,4 @@ async fn rig() -> Rig {
 }
 
 driftless_testkit::conformance!(rig);
-driftless_testkit::conformance!(@each rig, only_one_of_two_concurrent_new_streams_gets_the_sink);
+driftless_testkit::conformance!(@each rig, only_one_of_two_concurrent_new_pipelines_gets_the_sink);

@@ -25,10 +25,10 @@ use tokio::sync::watch;
 
 use crate::pg_options;
 
-const STREAM: &str = "s";
+const PIPELINE: &str = "s";
 
 fn options(server: &Pg, database: &str, layout: Layout) -> Options {
-    let mut options = pg_options(STREAM, server.url(database));
+    let mut options = pg_options(PIPELINE, server.url(database));
     options.layout = layout;
     options
 }
@@ -39,7 +39,7 @@ fn raw_sink(server: &Pg, database: &str) -> PgSink {
 
 fn claim(lane: u16, lanes: u16, seen_epoch: Option<u64>) -> Claim {
     Claim {
-        stream: PipelineId::new(STREAM),
+        pipeline: PipelineId::new(PIPELINE),
         lane,
         owner: Owner("owner".into()),
         scope: Scope { layout: "test".into(), extent: "all".into(), lanes, history: None },
@@ -175,7 +175,7 @@ fn position(server: &Pg, database: &str) -> String {
     server.psql(
         database,
         "select l.number || ' ' || coalesce(string_agg(partition || position, ','), '') from driftless.lane l \
-         left join driftless.position p using (stream, lane) where stream = 's' and lane = 0 group by l.number",
+         left join driftless.position p using (pipeline, lane) where pipeline = 's' and lane = 0 group by l.number",
     )
 }
 
@@ -193,7 +193,7 @@ async fn inspect_creates_nothing_and_a_claim_writes_readable_records() {
     let server = pg::secondary();
     let database = server.database("sink");
     let sink = raw_sink(server, &database);
-    assert_eq!(sink.inspect(&PipelineId::new(STREAM)).await.unwrap(), None);
+    assert_eq!(sink.inspect(&PipelineId::new(PIPELINE)).await.unwrap(), None);
     assert_eq!(server.psql(&database, "select count(*) from pg_namespace where nspname = 'driftless'"), "0");
 
     let (record, _writer) = claimed(&sink, None).await;
@@ -201,10 +201,10 @@ async fn inspect_creates_nothing_and_a_claim_writes_readable_records() {
     let row =
         "select name, manifest->>'format', manifest->>'owner', manifest#>>'{scope,extent}' from driftless.pipeline";
     assert_eq!(server.psql(&database, row), "s|2|owner|all");
-    let row = "select stream, lane, epoch, number from driftless.lane";
+    let row = "select pipeline, lane, epoch, number from driftless.lane";
     assert_eq!(server.psql(&database, row), "s|0|1|0");
 
-    let known = sink.inspect(&PipelineId::new(STREAM)).await.unwrap().unwrap();
+    let known = sink.inspect(&PipelineId::new(PIPELINE)).await.unwrap().unwrap();
     assert_eq!(known.lanes, [record]);
     assert_eq!(known.owner, Owner("owner".into()));
     assert_eq!(sink.inspect(&PipelineId::new("other")).await.unwrap(), None);
@@ -262,7 +262,7 @@ async fn answers_in_small_pieces_do_not_block_a_commit() {
     server.psql(&database, "create table other (id int primary key, v text)");
     let other = text_table(server, &database, "other");
     let through = server.url(&database).replace(&server.port.to_string(), &in_pieces(server).await.to_string());
-    let mut options = pg_options(STREAM, through);
+    let mut options = pg_options(PIPELINE, through);
     options.layout = Layout::Raw;
     let (_, mut writer) = claimed(&PgSink::new(&options).unwrap(), None).await;
     let row = [Some("1"), Some("a")];
@@ -316,7 +316,7 @@ async fn the_server_itself_refuses_a_duplicate_commit() {
     assert_eq!(refused.fault(), Fault::Bug, "{refused}");
     assert_eq!(server.psql(&database, "select v from t"), "a");
 
-    // The server has fewer commits than it has confirmed, so it has lost some. The stream continues from
+    // The server has fewer commits than it has confirmed, so it has lost some. The pipeline continues from
     // what the server has.
     server.psql(&database, "update driftless.lane set number = 0");
     let refused = error_of_a_new_session(&mut writer, server, &database, &table).await;
@@ -429,7 +429,7 @@ async fn partitions_are_forgotten_before_positions_are_written() {
     let send = |number, forget, upto| Arc::new(Commit { number, changes: Changes::default(), forget, upto });
     writer.commit(send(1, vec![], to(&[(&a, "1"), (&b, "1")]))).await.unwrap();
     writer.commit(send(2, vec![a.clone(), b.clone()], to(&[(&b, "0"), (&c, "7#%")]))).await.unwrap();
-    let record = sink.inspect(&PipelineId::new(STREAM)).await.unwrap().unwrap();
+    let record = sink.inspect(&PipelineId::new(PIPELINE)).await.unwrap().unwrap();
     assert_eq!(record.lanes[0].checkpoint, to(&[(&b, "0"), (&c, "7#%")]));
 }
 
@@ -497,9 +497,9 @@ async fn a_changed_layout_and_an_unknown_format_are_refused() {
     let error = sink.claim(&other).await.err().unwrap();
     assert_eq!(error.fault(), Fault::Config, "{error}");
     server.psql(&database, "update driftless.pipeline set manifest = json_build_object('format', 0)");
-    assert_eq!(sink.inspect(&PipelineId::new(STREAM)).await.unwrap_err().fault(), Fault::Config);
+    assert_eq!(sink.inspect(&PipelineId::new(PIPELINE)).await.unwrap_err().fault(), Fault::Config);
     server.psql(&database, "update driftless.pipeline set manifest = json_build_object('format', 9)");
-    let error = sink.inspect(&PipelineId::new(STREAM)).await.unwrap_err();
+    let error = sink.inspect(&PipelineId::new(PIPELINE)).await.unwrap_err();
     assert!(error.fault() == Fault::Config && error.to_string().contains("format 9"), "{error}");
     assert_eq!(sink.claim(&claim(0, 1, Some(1))).await.err().unwrap().fault(), Fault::Config);
 }
@@ -511,7 +511,7 @@ fn sink_of(server: &Pg, database: &str, role: &str, maker: bool) -> (PgSink, Opt
         server.psql(database, &format!("grant create on database {database} to {role}; alter table t owner to {role}"));
     }
     let url = server.url(database).replace(&format!("postgres:{}", pg::PASSWORD), &format!("{role}:planted-role"));
-    let mut options = pg_options(STREAM, url);
+    let mut options = pg_options(PIPELINE, url);
     options.layout = Layout::Raw;
     (PgSink::new(&options).unwrap(), options)
 }
@@ -658,7 +658,7 @@ async fn rows_with_values_no_longer_unique_at_the_source_are_kept() {
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
     writer.commit(commit(1, vec![put(&table, &[Some("1"), Some("mail")])])).await.unwrap();
-    let marks = |number, forget: &[&str], upto: &str, position| {
+    let points = |number, forget: &[&str], upto: &str, position| {
         let forget = forget.iter().map(|name| PartitionId::new(*name)).collect();
         let upto = [(PartitionId::new(upto), position)].into_iter().collect();
         Arc::new(Commit { number, changes: Changes::default(), forget, upto })
@@ -672,13 +672,13 @@ async fn rows_with_values_no_longer_unique_at_the_source_are_kept() {
         );
         assert_eq!(server.psql(&database, "select * from u"), "1|mail");
     };
-    writer.commit(marks(2, &[], "!settled/1", Position::End)).await.unwrap();
+    writer.commit(points(2, &[], "!settled/1", Position::End)).await.unwrap();
     refused(&mut writer, 3, &table).await;
     let (_, mut writer) = claimed(&sink, Some(1)).await;
     refused(&mut writer, 3, &table).await;
 
     // During a resync, a row that the sweep has yet to delete may be in the way.
-    writer.commit(marks(3, &["!settled/1"], "!snapshot/2", Position::Start)).await.unwrap();
+    writer.commit(points(3, &["!settled/1"], "!snapshot/2", Position::Start)).await.unwrap();
     writer.commit(commit(4, vec![put(&table, &[Some("2"), Some("mail")])])).await.unwrap();
     assert_eq!(server.psql(&database, "select * from u"), "2|mail");
 }
@@ -943,7 +943,7 @@ async fn a_renamed_column_is_not_added_and_extra_columns_are_ignored() {
     writer.commit(commit(1, vec![put(&table, &[Some("1"), Some("a")])])).await.unwrap();
     let mut renamed = shape(server, &database, "t", false);
     renamed.columns[1].name = "u".into();
-    // The source's catalog is ahead of the stream, and older rows need the table as it is.
+    // The source's catalog is ahead of the pipeline, and older rows need the table as it is.
     sink.prepare(&[renamed.table()], false).await.unwrap();
     writer.commit(commit(2, vec![put(&table, &[Some("2"), Some("b")])])).await.unwrap();
     let error = writer.commit(commit(3, vec![put(&renamed.table(), &[Some("3"), Some("c")])])).await.unwrap_err();
@@ -1468,14 +1468,14 @@ async fn all_mismatched_tables_are_named_before_any_is_created() {
     assert_eq!(server.psql(&to, "select to_regclass('c') is null"), "t");
 }
 
-async fn heartbeats(sink: &PgSink, epoch: u64) {
-    let stream = PipelineId::new(STREAM);
-    let heartbeat = tokio::time::timeout(PATIENCE, sink.heartbeat(&stream, 0, epoch));
-    heartbeat.await.expect("a heartbeat must not wait for a lock").unwrap();
+async fn keepalives(sink: &PgSink, epoch: u64) {
+    let pipeline = PipelineId::new(PIPELINE);
+    let keepalive = tokio::time::timeout(PATIENCE, sink.keepalive(&pipeline, 0, epoch));
+    keepalive.await.expect("a keepalive must not wait for a lock").unwrap();
 }
 
 #[tokio::test]
-async fn heartbeats_and_claims_do_not_block_each_other() {
+async fn keepalives_and_claims_do_not_block_each_other() {
     let server = pg::secondary();
     let database = server.database("beat");
     let sink = raw_sink(server, &database);
@@ -1486,43 +1486,43 @@ async fn heartbeats_and_claims_do_not_block_each_other() {
     let locks = "begin; select from driftless.lane for update; select from driftless.pipeline for update; \
         select pg_advisory_xact_lock(hashtext('driftless'), hashtext('s'))";
     holder.batch_execute(locks).await.unwrap();
-    heartbeats(&sink, 1).await;
+    keepalives(&sink, 1).await;
     assert_eq!(server.psql(&database, "select epoch, beat from driftless.beat"), "1|1");
-    // A heartbeat that never ends.
+    // A keepalive that never ends.
     holder.batch_execute("rollback; begin; update driftless.beat set beat = 100").await.unwrap();
     // Its lock is held until the claim has returned, so a claim that waited for the lock would fail.
     let (record, _newer) = claimed(&sink, Some(1)).await;
-    assert_eq!((record.epoch, record.heartbeat), (2, 0));
-    heartbeats(&sink, 2).await;
+    assert_eq!((record.epoch, record.keepalive), (2, 0));
+    keepalives(&sink, 2).await;
     holder.batch_execute("commit").await.unwrap();
-    heartbeats(&sink, 1).await;
-    let known = sink.inspect(&PipelineId::new(STREAM)).await.unwrap().unwrap();
-    assert_eq!((known.lanes[0].epoch, known.lanes[0].heartbeat), (2, 1), "heartbeats of an older owner do not count");
+    keepalives(&sink, 1).await;
+    let known = sink.inspect(&PipelineId::new(PIPELINE)).await.unwrap().unwrap();
+    assert_eq!((known.lanes[0].epoch, known.lanes[0].keepalive), (2, 1), "keepalives of an older owner do not count");
     let (_, _newest) = claimed(&sink, Some(2)).await;
     assert_eq!(
         server.psql(&database, "select epoch, beat from driftless.beat"),
         "3|0",
-        "heartbeats of older owners are removed"
+        "keepalives of older owners are removed"
     );
 }
 
 #[tokio::test]
-async fn a_dropped_heartbeat_table_is_created_by_the_next_claim() {
+async fn a_dropped_keepalive_table_is_created_by_the_next_claim() {
     let (server, database, table) = plain_table();
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
     writer.commit(commit(1, vec![put(&table, &[Some("1"), Some("a")])])).await.unwrap();
     server.psql(&database, "drop table driftless.beat");
-    let known = sink.inspect(&PipelineId::new(STREAM)).await.unwrap().expect("the stream is known");
-    assert_eq!((known.lanes[0].epoch, known.lanes[0].number, known.lanes[0].heartbeat), (1, 1, 0));
-    let stream = PipelineId::new(STREAM);
-    assert!(sink.heartbeat(&stream, 0, 1).await.is_err(), "without its table, a heartbeat fails");
+    let known = sink.inspect(&PipelineId::new(PIPELINE)).await.unwrap().expect("the pipeline is known");
+    assert_eq!((known.lanes[0].epoch, known.lanes[0].number, known.lanes[0].keepalive), (1, 1, 0));
+    let pipeline = PipelineId::new(PIPELINE);
+    assert!(sink.keepalive(&pipeline, 0, 1).await.is_err(), "without its table, a keepalive fails");
     writer.commit(commit(2, vec![put(&table, &[Some("1"), Some("b")])])).await.unwrap();
     let (record, mut writer) = claimed(&sink, Some(1)).await;
     assert_eq!((record.epoch, record.number), (2, 2));
-    heartbeats(&sink, 2).await;
-    let known = sink.inspect(&PipelineId::new(STREAM)).await.unwrap().unwrap();
-    assert_eq!(known.lanes[0].heartbeat, 1);
+    keepalives(&sink, 2).await;
+    let known = sink.inspect(&PipelineId::new(PIPELINE)).await.unwrap().unwrap();
+    assert_eq!(known.lanes[0].keepalive, 1);
     writer.commit(commit(3, vec![put(&table, &[Some("1"), Some("c")])])).await.unwrap();
     assert_eq!(server.psql(&database, "select v from t"), "c");
 }

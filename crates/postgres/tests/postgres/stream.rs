@@ -33,7 +33,7 @@ struct Stream {
     /// One line per change, with its position.
     lines: Vec<String>,
     /// Every position at which the stream can be resumed, and how many lines come before it.
-    marks: Vec<(Position, usize)>,
+    points: Vec<(Position, usize)>,
     /// The tables that result from the changes.
     mirror: BTreeMap<String, BTreeMap<Vec<u8>, Vec<String>>>,
     /// The latest values of sequences.
@@ -45,7 +45,7 @@ impl Stream {
     /// Runs `schema`, pins, and opens the tail there.
     async fn begin(server: &'static Pg, hint: &str, schema: &str) -> Self {
         let mut stream = Self::closed(server, hint, schema);
-        stream.pinned = stream.source.pin().await.unwrap();
+        stream.pinned = stream.source.snapshot_position().await.unwrap();
         stream.reopen(&stream.pinned.clone()).await.unwrap();
         stream
     }
@@ -70,7 +70,7 @@ impl Stream {
             pinned: Checkpoint::default(),
             tail: None,
             lines: Vec::new(),
-            marks: Vec::new(),
+            points: Vec::new(),
             mirror: BTreeMap::new(),
             seen: BTreeMap::new(),
             _state: state,
@@ -95,10 +95,10 @@ impl Stream {
     }
 
     fn take(&mut self, batch: &Batch) {
-        let mut marks = batch.marks().iter().peekable();
+        let mut points = batch.resume_points().iter().peekable();
         for index in 0..=batch.len() {
-            while let Some(mark) = marks.next_if(|mark| mark.changes == index) {
-                self.marks.push((mark.upto.clone(), self.lines.len()));
+            while let Some(point) = points.next_if(|point| point.changes == index) {
+                self.points.push((point.upto.clone(), self.lines.len()));
             }
             if index < batch.len() {
                 let row = batch.row(index);
@@ -237,29 +237,29 @@ async fn a_stream_resumed_anywhere_continues_exactly_there() {
     let lines: Vec<String> = stream.said().into_iter().map(str::to_owned).collect();
     let positions: Vec<String> =
         stream.lines.drain(..).map(|line| line.split_once(' ').unwrap().0.to_owned()).collect();
-    let marks = std::mem::take(&mut stream.marks);
-    assert!(lines.len() > 400 && marks.len() >= 40, "{} changes, {} marks", lines.len(), marks.len());
-    assert!(marks.windows(2).all(|pair| pair[0].0 < pair[1].0), "marks must increase");
+    let points = std::mem::take(&mut stream.points);
+    assert!(lines.len() > 400 && points.len() >= 40, "{} changes, {} marks", lines.len(), points.len());
+    assert!(points.windows(2).all(|pair| pair[0].0 < pair[1].0), "marks must increase");
 
     // At a boundary, nothing comes twice and nothing is missing. The marks may differ, because keepalives can
     // arrive at any time.
-    for (mark, before) in marks.iter().step_by(9) {
-        stream.reopen(&stream.checkpoint(mark)).await.unwrap();
+    for (point, before) in points.iter().step_by(9) {
+        stream.reopen(&stream.checkpoint(point)).await.unwrap();
         stream.catch_up().await;
-        assert!(stream.said() == lines[*before..], "resumed at {mark}");
+        assert!(stream.said() == lines[*before..], "resumed at {point}");
         stream.lines.clear();
     }
     // Within a transaction, the whole transaction comes again with the same positions, so that the engine can skip the
     // part that it already has. No mark comes before its end.
-    for pair in marks.windows(2).filter(|pair| pair[1].1 - pair[0].1 > 4).step_by(7) {
-        let ((mark, before), (_, after)) = (&pair[0], &pair[1]);
-        stream.marks.clear();
-        stream.reopen(&stream.checkpoint(&mark.plus(3))).await.unwrap();
+    for pair in points.windows(2).filter(|pair| pair[1].1 - pair[0].1 > 4).step_by(7) {
+        let ((point, before), (_, after)) = (&pair[0], &pair[1]);
+        stream.points.clear();
+        stream.reopen(&stream.checkpoint(&point.plus(3))).await.unwrap();
         stream.catch_up().await;
-        assert!(stream.said() == lines[*before..], "resumed at {mark}#3");
+        assert!(stream.said() == lines[*before..], "resumed at {point}#3");
         let again: Vec<_> = stream.lines.iter().map(|line| line.split_once(' ').unwrap().0).collect();
         assert_eq!(again[..after - before], positions[*before..*after]);
-        assert_eq!(stream.marks[0].1, after - before, "the first mark is the end of that transaction");
+        assert_eq!(stream.points[0].1, after - before, "the first mark is the end of that transaction");
         stream.lines.clear();
     }
 }
@@ -380,7 +380,7 @@ async fn teleport_rows_have_flat_keys_and_an_unnamed_table() {
     stream.options.layout = Layout::Cluster;
     stream.options.tables.clear();
     stream.source = PostgresSource::new(&stream.options).unwrap();
-    stream.pinned = stream.source.pin().await.unwrap();
+    stream.pinned = stream.source.snapshot_position().await.unwrap();
     stream.reopen(&stream.pinned.clone()).await.unwrap();
     stream.sql("insert into kv values ('/nodes/a', 'x', null, gen_random_uuid()); insert into other values (1)");
     stream.sql("update kv set key = '/nodes/b', value = 'y'; delete from kv");
@@ -448,7 +448,7 @@ async fn an_added_column_is_followed_and_a_renamed_one_stops_the_stream() {
     assert!(text.contains("\"public.t\"") && text.contains("\"v\"") && text.contains("start again"), "{text}");
     assert_eq!(stream.said().last(), Some(&"Put! public.t 3 [3|x|y]"), "earlier changes still arrive");
     // After the operator has acted, the stream continues from there.
-    let last = stream.marks.last().unwrap().0.clone();
+    let last = stream.points.last().unwrap().0.clone();
     stream.lines.clear();
     stream.reopen(&stream.checkpoint(&last)).await.unwrap();
     stream.catch_up().await;
@@ -664,7 +664,7 @@ async fn a_row_above_the_memory_limit_stops_with_table_and_size() {
     let mut stream = Stream::closed(pg::primary(), "large", "create table t (id int primary key, v text)");
     stream.options.memory = 8 << 20;
     stream.source = PostgresSource::new(&stream.options).unwrap();
-    stream.pinned = stream.source.pin().await.unwrap();
+    stream.pinned = stream.source.snapshot_position().await.unwrap();
     stream.reopen(&stream.pinned.clone()).await.unwrap();
     stream.sql("insert into t values (1, repeat('x', 1 << 20))");
     stream.sql("insert into t values (2, repeat('x', 3 << 20))");

@@ -85,7 +85,7 @@ async fn pass(tail: &mut dyn Tail, batch: Batch) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_over_its_limit_is_dropped_even_without_a_reader() {
     let site = Watched::new("limited");
-    let pinned = site.source.pin().await.unwrap();
+    let pinned = site.source.snapshot_position().await.unwrap();
     let mut tail = site.source.tail(&pinned, &site.pool).await.unwrap();
     let oldest = site.sql("select pg_walfile_name(restart_lsn) from pg_replication_slots");
     // The test keeps the batches, so the last call waits for a credit that is never returned.
@@ -125,7 +125,7 @@ async fn a_slot_over_its_limit_is_dropped_even_without_a_reader() {
     drop((tail, held));
     let again = site.source.tail(&pinned, &site.pool).await.err().unwrap();
     assert_eq!(again.fault(), Fault::PositionLost, "{again}");
-    let pinned = site.source.pin().await.unwrap();
+    let pinned = site.source.snapshot_position().await.unwrap();
     let mut tail = site.source.tail(&pinned, &site.pool).await.unwrap();
     assert!(tail.next().await.is_ok());
     // A sink may be down for so long that no stream is open at all.
@@ -158,7 +158,7 @@ async fn an_unpublishable_table_is_reported_and_copied_after_a_manual_fix() {
     options.state_dir = state.path().to_owned();
     let source = PostgresSource::new(&options).unwrap();
     let pool = Pool::new(4, 16 << 10);
-    let pinned = source.pin().await.unwrap();
+    let pinned = source.snapshot_position().await.unwrap();
     sql(&format!("create table theirs (id int primary key); grant select on theirs to {role}"));
     let tail = source.tail(&pinned, &pool).await.expect("the other tables are streamed");
     // It must not hold back a table that the role owns.
@@ -167,9 +167,10 @@ async fn an_unpublishable_table_is_reported_and_copied_after_a_manual_fix() {
     let error = source.tail(&pinned, &pool).await.err().expect("the new table needs a new pin");
     assert_eq!(error.fault(), Fault::PositionLost, "{error}");
     assert!(error.to_string().contains("beside") && !error.to_string().contains("theirs"), "{error}");
-    let refused = source.pin().await.expect_err("a first pin refuses all tables if one cannot be published");
+    let refused =
+        source.snapshot_position().await.expect_err("a first pin refuses all tables if one cannot be published");
     assert!(refused.to_string().contains("theirs"), "{refused}");
-    let pinned = source.repin().await.unwrap();
+    let pinned = source.resync_position().await.unwrap();
     assert_eq!(sql("select count(*) from pg_publication_tables where tablename in ('beside', 'theirs')"), "1");
     let tail = source.tail(&pinned, &pool).await.expect("the other tables are streamed");
     let problem = source.problem().expect("the source reports a problem");
@@ -180,13 +181,13 @@ async fn an_unpublishable_table_is_reported_and_copied_after_a_manual_fix() {
     let error = source.tail(&pinned, &pool).await.err().expect("the rows of this table were never copied");
     assert_eq!(error.fault(), Fault::PositionLost, "{error}");
     assert!(error.to_string().contains("theirs") && source.problem().is_none(), "{error}");
-    let pinned = source.pin().await.unwrap();
+    let pinned = source.snapshot_position().await.unwrap();
     drop(source.tail(&pinned, &pool).await.unwrap());
     // A table that the role owns is added without any report.
     sql(&format!("create table later (id int primary key); alter table later owner to {role}"));
     let error = source.tail(&pinned, &pool).await.err().expect("the new table needs a new pin");
     assert_eq!(error.fault(), Fault::PositionLost, "{error}");
-    source.pin().await.unwrap();
+    source.snapshot_position().await.unwrap();
     assert_eq!(sql("select count(*) from pg_publication_tables where tablename = 'later'"), "1");
     drop(source);
     let slot = options.slot();
@@ -197,7 +198,7 @@ async fn an_unpublishable_table_is_reported_and_copied_after_a_manual_fix() {
 #[ignore = "make test-long"]
 async fn a_reader_that_releases_keeps_its_slot() {
     let site = Watched::new("released");
-    let pinned = site.source.pin().await.unwrap();
+    let pinned = site.source.snapshot_position().await.unwrap();
     let mut tail = site.source.tail(&pinned, &site.pool).await.unwrap();
     let begun = Instant::now();
     let mut rounds = 0;
@@ -226,7 +227,7 @@ async fn a_reader_that_releases_keeps_its_slot() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_can_shut_down_while_the_sink_is_down() {
     let site = Watched::new("stopped");
-    let pinned = site.source.pin().await.unwrap();
+    let pinned = site.source.snapshot_position().await.unwrap();
     let mut tail = site.source.tail(&pinned, &site.pool).await.unwrap();
     site.sql("insert into t (v) select 'before' from generate_series(1, 1000)");
     drop(tail.next().await.unwrap());
@@ -259,7 +260,7 @@ async fn a_long_transaction_at_the_source_does_not_cost_the_slot() {
     let (other, connection) =
         tokio_postgres::connect(&site.server.url(&site.database), tokio_postgres::NoTls).await.unwrap();
     tokio::spawn(connection);
-    let pinned = site.source.pin().await.unwrap();
+    let pinned = site.source.snapshot_position().await.unwrap();
     let mut tail = site.source.tail(&pinned, &site.pool).await.unwrap();
     other.batch_execute("begin; insert into t (v) values ('open')").await.unwrap();
     let unread = || {
@@ -327,7 +328,7 @@ async fn a_table_dropped_from_the_publication_is_a_gap() {
         options.tables.clear();
     });
     site.sql(KV);
-    let pinned = site.source.pin().await.unwrap();
+    let pinned = site.source.snapshot_position().await.unwrap();
     let mut tail = site.source.tail(&pinned, &site.pool).await.unwrap();
     // As `pg_restore --clean` does it. The server removes the table from the publication without notice.
     site.sql(&format!("drop table kv; {KV}"));
@@ -341,7 +342,7 @@ async fn a_table_dropped_from_the_publication_is_a_gap() {
     let error = other.tail(&pinned, &site.pool).await.err().expect("a restart must not hide the gap");
     assert!(error.fault() == Fault::PositionLost && error.to_string().contains("kv"), "{error}");
 
-    let pinned = site.source.repin().await.unwrap();
+    let pinned = site.source.resync_position().await.unwrap();
     let mut tail = site.source.tail(&pinned, &site.pool).await.unwrap();
     site.sql("insert into kv values ('/k', 'v', null, gen_random_uuid())");
     let came = async { while tail.next().await.unwrap().is_empty() {} };
@@ -352,7 +353,7 @@ async fn a_table_dropped_from_the_publication_is_a_gap() {
     site.sql(&format!("drop publication {publication}"));
     let error = site.refused(&pinned).await;
     assert!(error.fault() == Fault::PositionLost && error.to_string().contains("publication"), "{error}");
-    let pinned = site.source.repin().await.unwrap();
+    let pinned = site.source.resync_position().await.unwrap();
     drop(site.source.tail(&pinned, &site.pool).await.unwrap());
 }
 
@@ -360,20 +361,25 @@ async fn a_table_dropped_from_the_publication_is_a_gap() {
 #[ignore = "make test-long"]
 async fn an_unmanaged_publication_error_contains_a_working_statement() {
     let site = Watched::new("unmanaged").with(|_| {});
-    let pinned = site.source.pin().await.unwrap();
+    let pinned = site.source.snapshot_position().await.unwrap();
     let site = site.with(|options| options.manage_publication = false);
     site.sql(&format!("drop publication {}", site.options.publication()));
     assert_eq!(site.refused(&pinned).await.fault(), Fault::PositionLost);
-    let error = site.source.repin().await.expect_err("driftless must not create an unmanaged publication");
+    let error = site.source.resync_position().await.expect_err("driftless must not create an unmanaged publication");
     assert_eq!(error.fault(), Fault::Config, "{error}");
     let text = error.to_string();
     site.sql(text.split_once("run: ").expect("the error contains a statement").1);
-    let pinned = site.source.repin().await.unwrap();
+    let pinned = site.source.resync_position().await.unwrap();
     drop(site.source.tail(&pinned, &site.pool).await.unwrap());
     // The stream has only this table, so it cannot continue without it.
     site.sql(&format!("alter publication {} drop table t", site.options.publication()));
     assert_eq!(site.refused(&pinned).await.fault(), Fault::PositionLost);
-    let error = site.source.repin().await.expect_err("driftless must not change an unmanaged publication").to_string();
+    let error = site
+        .source
+        .resync_position()
+        .await
+        .expect_err("driftless must not change an unmanaged publication")
+        .to_string();
     assert!(error.contains("add table only \"public\".\"t\""), "{error}");
 }
 
@@ -381,7 +387,7 @@ async fn an_unmanaged_publication_error_contains_a_working_statement() {
 #[ignore = "make test-long"]
 async fn a_new_table_waits_for_open_transactions_and_the_stream_does_not() {
     let site = Watched::new("patient").with(|_| {});
-    let pinned = site.source.pin().await.unwrap();
+    let pinned = site.source.snapshot_position().await.unwrap();
     let url = site.server.url(&site.database);
     let (client, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
     tokio::spawn(connection);
@@ -403,7 +409,7 @@ async fn partitions_that_arrive_with_rows_are_a_gap_and_others_are_not() {
         "create table m (id int primary key) partition by range (id);
          create table m0 partition of m for values from (0) to (10); insert into m values (1)",
     );
-    let mut pinned = site.source.pin().await.unwrap();
+    let mut pinned = site.source.snapshot_position().await.unwrap();
     drop(site.source.tail(&pinned, &site.pool).await.unwrap());
     for (what, statements) in [
         (
@@ -446,7 +452,7 @@ async fn partitions_that_arrive_with_rows_are_a_gap_and_others_are_not() {
         let error = site.refused(&pinned).await;
         assert_eq!(error.fault(), Fault::PositionLost, "{what}: {error}");
         assert!(error.to_string().contains("already held rows were attached to \"public\".\"m\""), "{error}");
-        pinned = site.source.repin().await.unwrap();
+        pinned = site.source.resync_position().await.unwrap();
         drop(site.source.tail(&pinned, &site.pool).await.unwrap());
     }
     // This happens every day, so it is no gap.

@@ -28,10 +28,10 @@ use crate::clock::now;
 use crate::log::{LogPosition, SeenEnd};
 use crate::options::Options;
 use crate::page::Page;
-use crate::reader::Reader;
+use crate::reader::FileReader;
 use crate::rows::Rows;
 use crate::source::follow::Feed;
-use crate::source::{Shared, partition};
+use crate::source::{SourceHandle, partition};
 use crate::watch::{FileId, Signature};
 
 /// LIMIT: the maximum number of items in a backend without a log. Each item takes about 150 bytes of memory.
@@ -82,7 +82,7 @@ pub(crate) struct Digests {
 
 impl Digests {
     /// Reads the whole table once, as pass number `pass`, and returns the digests of its rows.
-    pub(crate) fn take(reader: &Reader, pass: u64) -> Result<Self> {
+    pub(crate) fn take(reader: &FileReader, pass: u64) -> Result<Self> {
         let mut digests = Self { pass, ..Self::default() };
         let before = reader.signature()?;
         let mut after = None;
@@ -134,7 +134,7 @@ fn remove_between(keys: &mut BTreeMap<Vec<u8>, u64>, from: Option<&[u8]>, to: Op
 
 /// Reads the page after the key `after`, and sets `after` to the last key of the page. Returns `None` after the last
 /// page.
-fn read(reader: &Reader, after: &mut Option<Option<Vec<u8>>>) -> Result<Option<Rows>> {
+fn read(reader: &FileReader, after: &mut Option<Option<Vec<u8>>>) -> Result<Option<Rows>> {
     // `None`: the pass has not begun. `Some(None)`: it has read the last page.
     let from = match after {
         Some(None) => return Ok(None),
@@ -162,8 +162,8 @@ struct Pass {
 
 /// Follows the table for one tail of a backend without a log.
 pub(crate) struct Differ {
-    reader: Reader,
-    shared: Shared,
+    reader: FileReader,
+    shared: SourceHandle,
     table: Arc<Table>,
     fill: usize,
     every: Duration,
@@ -171,7 +171,7 @@ pub(crate) struct Differ {
     generation: u64,
     digests: Digests,
     boundary: Position,
-    since_mark: u64,
+    since_point: u64,
     pass: Option<Pass>,
     rest_until: Instant,
     pending: VecDeque<Change>,
@@ -182,7 +182,7 @@ pub(crate) struct Differ {
 impl Differ {
     pub(crate) fn new(
         options: &Options,
-        shared: Shared,
+        shared: SourceHandle,
         file: FileId,
         generation: u64,
         cursor: LogPosition,
@@ -190,7 +190,7 @@ impl Differ {
         fill: usize,
     ) -> Self {
         Self {
-            reader: Reader::new(&options.file(), options.busy_timeout, false),
+            reader: FileReader::new(&options.file(), options.busy_timeout, false),
             shared,
             table: Arc::default(),
             fill,
@@ -200,7 +200,7 @@ impl Differ {
             generation,
             digests,
             boundary: Position::at(cursor.text()),
-            since_mark: 0,
+            since_point: 0,
             pass: None,
             rest_until: Instant::now(),
             pending: VecDeque::new(),
@@ -227,8 +227,8 @@ impl Differ {
         state.started = digests.pass + 1;
         state.settled = None;
         state.needs_pass = false;
-        // A call of `pin` may have stored other digests under the same pass number. Drop them, so that no later tail
-        // uses them.
+        // A call of `snapshot_position` may have stored other digests under the same pass number. Drop them, so that no
+        // later tail uses them.
         state.digests = None;
         self.pass = Some(Pass { before, begun: Instant::now(), after: None });
         Ok(true)
@@ -244,8 +244,8 @@ impl Differ {
         self.rest_until = Instant::now() + self.min_pause.max(spent * 10);
         let seen = SeenEnd { at: now(), counter: pass.before.counter(), first: None };
         self.boundary = Position::at(LogPosition { id: digests.pass, seen: Some(seen), ..LogPosition::BEFORE }.text());
-        self.since_mark = 0;
-        batch.mark(self.boundary.clone());
+        self.since_point = 0;
+        batch.resume_at(self.boundary.clone());
         self.shared.lock().settled = digests.signature.clone().map(|signature| (signature, digests.pass));
     }
 }
@@ -272,14 +272,14 @@ impl Feed for Differ {
         }
         // Do everything that can fail before `batch.begin`, because a retry uses the same batch.
         let after = if ended { Some(self.reader.signature()?) } else { None };
-        batch.begin(&partition(self.file, self.generation), self.boundary.plus(self.since_mark), Steps::Ordinal);
+        batch.begin(&partition(self.file, self.generation), self.boundary.plus(self.since_point), Steps::Ordinal);
         let table = batch.table(&self.table);
         while batch.bytes() < self.fill
             && let Some((op, key, body)) = self.pending.pop_front()
         {
             batch.push(op, false, table, &key, &body, 0);
         }
-        self.since_mark += batch.len() as u64;
+        self.since_point += batch.len() as u64;
         if let Some(after) = after.filter(|_| self.pending.is_empty()) {
             self.end(batch, after);
         }

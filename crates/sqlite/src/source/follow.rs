@@ -21,8 +21,8 @@ use crate::events::{
 };
 use crate::log::{GAP, LogPosition, LogState, SeenEnd, Verdict, judge};
 use crate::options::Options;
-use crate::reader::{Reader, View};
-use crate::source::{Shared, partition};
+use crate::reader::{FileReader, View};
+use crate::source::{SourceHandle, partition};
 use crate::watch::{FileId, Signature};
 
 /// How often the tail sends its position again while the log is idle. The position contains the time at which the tail
@@ -65,8 +65,8 @@ pub(crate) trait Feed: Send {
 
 /// Follows the log for one tail.
 pub(crate) struct Follower {
-    reader: Reader,
-    shared: Shared,
+    reader: FileReader,
+    shared: SourceHandle,
     table: Arc<Table>,
     fill: usize,
     every: Duration,
@@ -74,9 +74,9 @@ pub(crate) struct Follower {
     generation: u64,
     /// The last event that was read.
     cursor: LogPosition,
-    /// The last position from which a tail can resume. `since_mark` counts the changes that were read after it.
+    /// The last position from which a tail can resume. `since_point` counts the changes that were read after it.
     boundary: Position,
-    since_mark: u64,
+    since_point: u64,
     /// When the log was last seen to end at `cursor`.
     looked: Option<Instant>,
     /// The file's signature when the log was last seen to end at `cursor`; `None` if unknown.
@@ -92,7 +92,7 @@ pub(crate) struct Follower {
 impl Follower {
     pub(crate) fn new(
         options: &Options,
-        shared: Shared,
+        shared: SourceHandle,
         file: FileId,
         generation: u64,
         cursor: LogPosition,
@@ -105,7 +105,7 @@ impl Follower {
             Instant::now().checked_sub(Duration::from_nanos(ago))
         });
         Self {
-            reader: Reader::new(&options.file(), LOCK_WAIT.min(options.busy_timeout), false),
+            reader: FileReader::new(&options.file(), LOCK_WAIT.min(options.busy_timeout), false),
             shared,
             table: Arc::default(),
             fill,
@@ -114,7 +114,7 @@ impl Follower {
             generation,
             cursor,
             boundary: Position::at(cursor.text()),
-            since_mark: 0,
+            since_point: 0,
             looked,
             signature: None,
             counter: cursor.seen.map(|seen| seen.counter),
@@ -126,7 +126,7 @@ impl Follower {
 
     /// Checks that the log still has every change after the tail's position, and records that position in `shared`.
     /// Fails if a change may be missing.
-    pub(crate) fn check_position(&self, reader: &Reader) -> Result<()> {
+    pub(crate) fn check_position(&self, reader: &FileReader) -> Result<()> {
         let (_, verdict) = reader.read("check whether the log can be followed", |view| self.judge(view))?;
         if let Verdict::Lost(why) = verdict {
             return Err(self.shared.position_lost(why));
@@ -146,24 +146,24 @@ impl Follower {
         if page.gap {
             return Err(self.shared.position_lost(GAP));
         }
-        let base = self.boundary.plus(self.since_mark);
+        let base = self.boundary.plus(self.since_point);
         let count = page.rows.len();
         if count > 0 {
             batch.begin(&partition(self.file, self.generation), base.clone(), Steps::Ordinal);
             let table = batch.table(&self.table);
             page.rows.push_to(batch, table);
             self.cursor = page.upto;
-            self.since_mark += count as u64;
+            self.since_point += count as u64;
         }
         if page.ended {
             self.note_log_end(counter);
             self.looked = Some(Instant::now());
             self.signature = stable;
-            if self.since_mark > 0 {
+            if self.since_point > 0 {
                 if count == 0 {
                     batch.begin(&partition(self.file, self.generation), base, Steps::Ordinal);
                 }
-                self.mark(batch, counter);
+                self.resume_at(batch, counter);
                 self.publish();
                 return Ok(true);
             }
@@ -183,20 +183,20 @@ impl Follower {
     }
 
     /// Marks the cursor in `batch` as a position from which a tail can resume. Call it only at the end of the log.
-    fn mark(&mut self, batch: &mut Batch, counter: u32) {
+    fn resume_at(&mut self, batch: &mut Batch, counter: u32) {
         self.note_log_end(counter);
         self.boundary = Position::at(self.cursor.text());
-        self.since_mark = 0;
+        self.since_point = 0;
         self.marked = Instant::now();
-        batch.mark(self.boundary.clone());
+        batch.resume_at(self.boundary.clone());
     }
 
     fn keepalive(&mut self, batch: &mut Batch, counter: u32) -> bool {
-        if self.since_mark > 0 {
+        if self.since_point > 0 {
             return false;
         }
         batch.begin(&partition(self.file, self.generation), self.boundary.clone(), Steps::Ordinal);
-        self.mark(batch, counter);
+        self.resume_at(batch, counter);
         true
     }
 
@@ -212,7 +212,7 @@ impl Follower {
         self.signature = None;
         self.marked = Instant::now();
         batch.begin(&partition(self.file, self.generation), Position::Start, Steps::Ordinal);
-        batch.mark(self.boundary.clone());
+        batch.resume_at(self.boundary.clone());
         self.publish();
     }
 
@@ -228,7 +228,7 @@ impl Feed for Follower {
     fn step(&mut self, batch: &mut Batch) -> Result<bool> {
         if let Some((partition, base)) = self.ended.take() {
             batch.begin(&partition, base, Steps::Ordinal);
-            batch.mark(Position::End);
+            batch.resume_at(Position::End);
             return Ok(true);
         }
         let signature = self.reader.signature()?;
@@ -259,7 +259,7 @@ impl Feed for Follower {
         (self.counter, self.first) = (Some(counter), first);
         match verdict {
             Verdict::Lost(why) => Err(self.shared.position_lost(why)),
-            Verdict::Emptied if self.since_mark > 0 => Err(self
+            Verdict::Emptied if self.since_point > 0 => Err(self
                 .shared
                 .position_lost("Teleport emptied its change log (table `events`) before driftless had read all of it")),
             Verdict::Emptied => {

@@ -28,7 +28,7 @@ use crate::events;
 use crate::log::{LogPosition, SeenEnd, Verdict, judge};
 use crate::open::locate_early;
 use crate::options::{Options, Role};
-use crate::reader::{Reader, blocking, no_table};
+use crate::reader::{FileReader, blocking, no_table};
 use crate::rows::Rows;
 use crate::source::differ::{Differ, Digests, Keys, add_keys};
 use crate::source::follow::{Feed, Follower};
@@ -39,7 +39,7 @@ use crate::watch::{FileId, Signature};
 #[derive(Default)]
 pub(crate) struct SourceState {
     pub(crate) generation: u64,
-    /// Whether a position was lost. If so, the next call of `pin` starts a new generation of the log.
+    /// Whether a position was lost. If so, the next call of `snapshot_position` starts a new generation of the log.
     pub(crate) lost: bool,
     /// The tail's position, and when the tail last saw the log end at this position. `None` while no tail is open.
     pub(crate) cursor: Option<(LogPosition, Option<Instant>)>,
@@ -62,9 +62,9 @@ pub(crate) struct SourceState {
 }
 
 #[derive(Clone)]
-pub(crate) struct Shared(Arc<Mutex<SourceState>>);
+pub(crate) struct SourceHandle(Arc<Mutex<SourceState>>);
 
-impl Shared {
+impl SourceHandle {
     pub(crate) fn lock(&self) -> MutexGuard<'_, SourceState> {
         self.0.lock()
     }
@@ -121,14 +121,14 @@ fn without_log() -> MutexGuard<'static, Vec<WithoutLog>> {
 pub(crate) fn report_read(file: &Path, rows: &Rows) {
     let same = |(of, source): &WithoutLog| source.upgrade().filter(|_| of == file);
     let sources: Vec<_> = without_log().iter().filter_map(same).collect();
-    sources.into_iter().for_each(|source| Shared(source).report_read(rows));
+    sources.into_iter().for_each(|source| SourceHandle(source).report_read(rows));
 }
 
 /// One SQLite file as a source.
 pub struct SqliteSource {
     options: Arc<Options>,
-    reader: Arc<Reader>,
-    shared: Shared,
+    reader: Arc<FileReader>,
+    shared: SourceHandle,
 }
 
 impl SqliteSource {
@@ -136,12 +136,12 @@ impl SqliteSource {
     /// read.
     pub fn open(options: &Options) -> Result<Self> {
         locate_early(options, Role::Source)?;
-        let reader = Reader::new(&options.file(), options.busy_timeout, false);
+        let reader = FileReader::new(&options.file(), options.busy_timeout, false);
         let shared = Arc::new(Mutex::new(SourceState { generation: 1, ..SourceState::default() }));
         if options.events_off {
             without_log().push((options.file(), Arc::downgrade(&shared)));
         }
-        Ok(Self { options: Arc::new(options.clone()), reader: Arc::new(reader), shared: Shared(shared) })
+        Ok(Self { options: Arc::new(options.clone()), reader: Arc::new(reader), shared: SourceHandle(shared) })
     }
 }
 
@@ -155,7 +155,7 @@ fn parse(partition: &PartitionId) -> Option<(&str, u64)> {
     Some((file, generation.parse().ok()?))
 }
 
-fn head(reader: &Reader, shared: &Shared) -> Result<Checkpoint> {
+fn head(reader: &FileReader, shared: &SourceHandle) -> Result<Checkpoint> {
     let signature = reader.signature()?;
     let (known_cursor, known_generation) = {
         let state = shared.lock();
@@ -198,7 +198,7 @@ fn head(reader: &Reader, shared: &Shared) -> Result<Checkpoint> {
 }
 
 /// Returns the current end of the log as a position, which also holds the time of this read. Writes nothing.
-fn pin(reader: &Reader, shared: &Shared) -> Result<Checkpoint> {
+fn snapshot_position(reader: &FileReader, shared: &SourceHandle) -> Result<Checkpoint> {
     let wall = now();
     let (file, seen, last) = reader.read("find the start position in the log", |view| {
         if !view.has_kv {
@@ -222,7 +222,7 @@ fn pin(reader: &Reader, shared: &Shared) -> Result<Checkpoint> {
 }
 
 /// Returns where a tail resumes: the newest generation in the checkpoint `from`, and its position.
-fn resume(from: &Checkpoint, file: FileId, shared: &Shared) -> Result<(u64, LogPosition)> {
+fn resume(from: &Checkpoint, file: FileId, shared: &SourceHandle) -> Result<(u64, LogPosition)> {
     let newest = from
         .iter()
         .filter_map(|(partition, position)| parse(partition).map(|(file, generation)| (generation, file, position)))
@@ -249,7 +249,7 @@ fn resume(from: &Checkpoint, file: FileId, shared: &Shared) -> Result<(u64, LogP
 }
 
 /// Returns the head of a source with `events_off`: the number of a table scan that covers all commits so far.
-fn head_without_log(reader: &Reader, shared: &Shared) -> Result<Checkpoint> {
+fn head_without_log(reader: &FileReader, shared: &SourceHandle) -> Result<Checkpoint> {
     let signature = reader.signature()?;
     let mut state = shared.lock();
     let pass = match &state.settled {
@@ -262,7 +262,7 @@ fn head_without_log(reader: &Reader, shared: &Shared) -> Result<Checkpoint> {
 }
 
 /// Pins a source with `events_off`: reads the whole table and keeps its digests, for comparison with later scans.
-fn pin_without_log(reader: &Reader, shared: &Shared) -> Result<Checkpoint> {
+fn position_without_log(reader: &FileReader, shared: &SourceHandle) -> Result<Checkpoint> {
     let pass = shared.lock().started + 1;
     let before = reader.signature()?;
     let digests = Digests::take(reader, pass)?;
@@ -287,10 +287,12 @@ impl Source for SqliteSource {
         ))
     }
 
-    fn pin(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
         let (reader, shared) = (Arc::clone(&self.reader), self.shared.clone());
         let without_log = self.options.events_off;
-        Box::pin(blocking(move || if without_log { pin_without_log(&reader, &shared) } else { pin(&reader, &shared) }))
+        Box::pin(blocking(move || {
+            if without_log { position_without_log(&reader, &shared) } else { snapshot_position(&reader, &shared) }
+        }))
     }
 
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {

@@ -14,7 +14,7 @@ use driftless_core::pool::Pool;
 use driftless_core::source::{Fut, Tail};
 use tokio::sync::mpsc;
 
-use crate::source::Shared;
+use crate::source::SourceHandle;
 use crate::source::follow::Feed;
 
 /// Delivers the changes of a SQLite backend. A separate thread reads them from the file.
@@ -25,11 +25,11 @@ pub struct SqliteTail {
     /// Whether the reading thread has been given a batch to fill, and has not returned it yet.
     asked: bool,
     stop: Arc<AtomicBool>,
-    shared: Shared,
+    shared: SourceHandle,
 }
 
 impl SqliteTail {
-    pub(crate) fn start(feed: Box<dyn Feed>, shared: Shared, pool: &Pool) -> Result<Self> {
+    pub(crate) fn start(feed: Box<dyn Feed>, shared: SourceHandle, pool: &Pool) -> Result<Self> {
         let (empty, asks) = crossbeam_channel::bounded(1);
         let (answers, filled) = mpsc::channel(1);
         let stop = Arc::new(AtomicBool::new(false));

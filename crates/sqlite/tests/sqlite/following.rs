@@ -87,7 +87,7 @@ fn the_value_comes_from_the_row_and_not_from_the_event() {
     let backend = Lite::teleport("delete");
     runtime().block_on(async {
         let source = source(&backend);
-        let mut followed = Followed::from(&source, source.pin().await.unwrap(), &Pool::new(4, 1 << 16)).await;
+        let mut followed = Followed::from(&source, source.snapshot_position().await.unwrap(), &Pool::new(4, 1 << 16)).await;
         // A keep-alive: the event has another revision, and in this test also another value.
         backend.sql(&teleport_writes(&[(b"/k".to_vec(), Some(b"first".to_vec()))]));
         backend.sql(
@@ -109,7 +109,7 @@ fn a_log_emptied_after_idle_time_is_no_gap() {
         runtime().block_on(async {
             let source = source(&backend);
             let pool = Pool::new(4, 1 << 16);
-            let mut followed = Followed::from(&source, source.pin().await.unwrap(), &pool).await;
+            let mut followed = Followed::from(&source, source.snapshot_position().await.unwrap(), &pool).await;
             for n in 0..20 {
                 write(&backend, &format!("/k/{n}"), "1");
             }
@@ -181,7 +181,7 @@ fn a_log_that_may_hide_a_change_is_a_gap() {
             for n in 0..3 {
                 write(&backend, &format!("/k/{n}"), "1");
             }
-            let mut followed = Followed::from(&source, source.pin().await.unwrap(), &pool).await;
+            let mut followed = Followed::from(&source, source.snapshot_position().await.unwrap(), &pool).await;
             let damage = sql.replace("{write}", &teleport_writes(&[(b"/x".to_vec(), Some(b"1".to_vec()))]));
             // All in one transaction, because a read in between would see another state.
             let lock = Locked::by_another_process(&backend.file(), "begin exclusive");
@@ -195,9 +195,9 @@ fn a_log_that_may_hide_a_change_is_a_gap() {
             let lost = restarted.tail(&followed.at, &pool).await.map(drop).unwrap_err();
             assert_eq!(lost.fault(), Fault::PositionLost, "{what}, after a restart: {lost}");
             for source in [source, restarted] {
-                let pin = source.pin().await.unwrap();
-                assert_eq!(names(&pin), ["2"], "{what}");
-                let mut resynced = Followed::from(&source, pin, &pool).await;
+                let snapshot_position = source.snapshot_position().await.unwrap();
+                assert_eq!(names(&snapshot_position), ["2"], "{what}");
+                let mut resynced = Followed::from(&source, snapshot_position, &pool).await;
                 write(&backend, "/after", "1");
                 resynced.reach(&source.head().await.unwrap()).await;
                 assert_eq!(resynced.rows.keys().collect::<Vec<_>>(), ["/after"]);
@@ -218,7 +218,7 @@ fn rows_changed_by_hand_without_an_event_are_a_gap() {
         runtime().block_on(async {
             let source = source(&backend);
             let pool = Pool::new(4, 1 << 16);
-            let mut followed = Followed::from(&source, source.pin().await.unwrap(), &pool).await;
+            let mut followed = Followed::from(&source, source.snapshot_position().await.unwrap(), &pool).await;
             if !is_idle {
                 for n in 0..3 {
                     write(&backend, &format!("/k/{n}"), "1");
@@ -246,7 +246,7 @@ fn a_replaced_or_restored_file_is_a_gap() {
             let source = source(&backend);
             let pool = Pool::new(4, 1 << 16);
             write(&backend, "/k", "1");
-            let mut followed = Followed::from(&source, source.pin().await.unwrap(), &pool).await;
+            let mut followed = Followed::from(&source, source.snapshot_position().await.unwrap(), &pool).await;
             let backup = backend.dir.join("backup.db");
             run("cp", &[&backend.file(), &backup]);
             write(&backend, "/k", "2");
@@ -266,18 +266,18 @@ fn changes_larger_than_a_batch_have_one_mark_at_their_end() {
     runtime().block_on(async {
         let source = source(&backend);
         let pool = Pool::new(64, 256);
-        let pin = source.pin().await.unwrap();
+        let snapshot_position = source.snapshot_position().await.unwrap();
         let all: Vec<_> = (0..40).map(|n| (format!("/k/{n:02}").into_bytes(), Some(vec![b'v'; 50]))).collect();
         backend.sql(&teleport_writes(&all));
-        let mut tail = source.tail(&pin, &pool).await.unwrap();
-        let mut base = Position::at(pin.iter().next().unwrap().1.boundary().unwrap());
+        let mut tail = source.tail(&snapshot_position, &pool).await.unwrap();
+        let mut base = Position::at(snapshot_position.iter().next().unwrap().1.boundary().unwrap());
         let mut changes = 0;
         loop {
             let batch = tail.next().await.unwrap();
             assert_eq!(batch.base(), &base, "each batch continues the previous one");
             base = base.plus(batch.len() as u64);
             changes += batch.len();
-            assert_eq!(batch.marks().is_empty(), changes < 40);
+            assert_eq!(batch.resume_points().is_empty(), changes < 40);
             if changes == 40 {
                 break;
             }
@@ -314,8 +314,8 @@ fn reading_a_source_creates_and_changes_nothing() {
         assert_eq!(before.lines().count(), if journal == "wal" && open { 3 } else { 1 }, "{before}");
         runtime().block_on(async {
             let source = source(&backend);
-            let pin = source.pin().await.unwrap();
-            let mut tail = source.tail(&pin, &Pool::new(4, 1 << 16)).await.unwrap();
+            let snapshot_position = source.snapshot_position().await.unwrap();
+            let mut tail = source.tail(&snapshot_position, &Pool::new(4, 1 << 16)).await.unwrap();
             drop(tokio::time::timeout(Duration::from_millis(300), tail.next()).await);
             let store = backend.store();
             let ranges = store.ranges(4).await.unwrap();
@@ -435,8 +435,8 @@ fn pick_up(journal: &str, pause: &str) -> (f64, f64) {
     let mut writer = Script::start_with(&backend.file(), WRITER, pause);
     let (seen, ended) = runtime().block_on(async {
         let source = source(&backend);
-        let pin = source.pin().await.unwrap();
-        let mut tail = source.tail(&pin, &Pool::new(8, 1 << 16)).await.unwrap();
+        let snapshot_position = source.snapshot_position().await.unwrap();
+        let mut tail = source.tail(&snapshot_position, &Pool::new(8, 1 << 16)).await.unwrap();
         writer.go();
         let mut seen = Vec::new();
         while seen.len() < 300 {
@@ -488,8 +488,8 @@ fn following_an_idle_source_costs_almost_no_cpu() {
         let _writer = Script::start(&backend.file(), OPEN);
         runtime().block_on(async {
             let source = source(&backend);
-            let pin = source.pin().await.unwrap();
-            let mut tail = source.tail(&pin, &Pool::new(8, 1 << 16)).await.unwrap();
+            let snapshot_position = source.snapshot_position().await.unwrap();
+            let mut tail = source.tail(&snapshot_position, &Pool::new(8, 1 << 16)).await.unwrap();
             drop(tokio::time::timeout(Duration::from_millis(200), tail.next()).await);
             let (before, begun) = (following_threads(), std::time::Instant::now());
             tokio::time::sleep(Duration::from_secs(2)).await;
@@ -528,8 +528,8 @@ fn a_file_locked_by_its_writer_is_retried() {
     let backend = Lite::teleport("delete");
     runtime().block_on(async {
         let source = source(&backend);
-        let pin = source.pin().await.unwrap();
-        let mut followed = Followed::from(&source, pin, &Pool::new(4, 1 << 16)).await;
+        let snapshot_position = source.snapshot_position().await.unwrap();
+        let mut followed = Followed::from(&source, snapshot_position, &Pool::new(4, 1 << 16)).await;
         let lock = Locked::by_another_process(&backend.file(), "begin exclusive; insert into kv values ('/k', 1, null, 'v', 'r'); insert into events values (1, '1', '2026-04-01 12:00:00+00:00', '/k', 1, null, 'v', 'r')");
         let waited = tokio::time::timeout(Duration::from_millis(500), followed.one()).await;
         assert!(waited.is_err(), "an uncommitted change causes neither a batch nor an error");
@@ -549,8 +549,8 @@ fn a_copy_can_itself_be_followed() {
         let sink = backend.sink();
         let (_, mut writer) = sink.claim(&claim_of("s", 0, 1, None)).await.unwrap();
         let source = source(&backend);
-        let pin = source.pin().await.unwrap();
-        let mut followed = Followed::from(&source, pin, &Pool::new(4, 1 << 16)).await;
+        let snapshot_position = source.snapshot_position().await.unwrap();
+        let mut followed = Followed::from(&source, snapshot_position, &Pool::new(4, 1 << 16)).await;
         writer.commit(commit(1, &[(PUT, "/a", b"1"), (PUT, "/b", b"1")], "10")).await.unwrap();
         writer.commit(commit(2, &[(Op::Delete, "/a", b"")], "20")).await.unwrap();
         writer.commit(commit(3, &[(Op::Clear, "", b""), (PUT, "/c", b"1")], "30")).await.unwrap();
@@ -570,10 +570,13 @@ fn a_backend_without_events_is_followed_by_difference() {
     runtime().block_on(async {
         let source = SqliteSource::open(&options).unwrap();
         let pool = Pool::new(16, 256);
-        let pin = source.pin().await.unwrap();
-        assert!(pin.covers(&source.head().await.unwrap()), "nothing was written, so the pin is still the head");
+        let snapshot_position = source.snapshot_position().await.unwrap();
+        assert!(
+            snapshot_position.covers(&source.head().await.unwrap()),
+            "nothing was written, so the pin is still the head"
+        );
         backend.sql(&put("/between", "pin and tail"));
-        let mut followed = Followed::from(&source, pin, &pool).await;
+        let mut followed = Followed::from(&source, snapshot_position, &pool).await;
         backend.sql(&format!(
             "{} {} delete from kv where key = '/k/007' or key = '/k/499';",
             put("/k/003", "new"),
@@ -594,9 +597,9 @@ fn a_backend_without_events_is_followed_by_difference() {
         let restarted = SqliteSource::open(&options).unwrap();
         let lost = restarted.tail(&followed.at, &pool).await.map(drop).unwrap_err();
         assert_eq!(lost.fault(), Fault::PositionLost, "{lost}");
-        let pin = restarted.pin().await.unwrap();
-        assert_eq!(names(&pin), ["2"]);
-        let mut resynced = Followed::from(&restarted, pin, &pool).await;
+        let snapshot_position = restarted.snapshot_position().await.unwrap();
+        assert_eq!(names(&snapshot_position), ["2"]);
+        let mut resynced = Followed::from(&restarted, snapshot_position, &pool).await;
         backend.sql("delete from kv where key = '/a'");
         resynced.reach(&restarted.head().await.unwrap()).await;
         assert_eq!(resynced.rows.into_iter().collect::<Vec<_>>(), [("/a".to_owned(), None)]);
@@ -615,12 +618,12 @@ fn a_short_lived_row_is_deleted_wherever_it_was_copied() {
         // A second pipeline opens the same source, but the first one reads it for both.
         let _other = SqliteSource::open(&options).unwrap();
         let store = SqliteStore::open(&options, Role::Source).unwrap();
-        let pin = source.pin().await.unwrap();
+        let snapshot_position = source.snapshot_position().await.unwrap();
         // A first copy reads a row that no pass of the tail sees.
         backend.sql(&put("/copied"));
         assert_eq!(scan_all(&store, &store.ranges(1).await.unwrap(), 1 << 16).await.len(), 2);
         backend.sql(&gone("/copied"));
-        let mut followed = Followed::from(&source, pin, &Pool::new(4, 1 << 16)).await;
+        let mut followed = Followed::from(&source, snapshot_position, &Pool::new(4, 1 << 16)).await;
         followed.reach(&source.head().await.unwrap()).await;
         assert_eq!(followed.rows.iter().collect::<Vec<_>>(), [(&"/copied".to_owned(), &None)]);
         // A repair beside the stream does the same. The tail does not look at the file until the next
@@ -643,7 +646,7 @@ fn a_file_missing_at_the_end_of_a_pass_is_retried() {
     runtime().block_on(async {
         let source = SqliteSource::open(&options).unwrap();
         // A batch holds one row.
-        let mut followed = Followed::from(&source, source.pin().await.unwrap(), &Pool::new(4, 1)).await;
+        let mut followed = Followed::from(&source, source.snapshot_position().await.unwrap(), &Pool::new(4, 1)).await;
         backend.sql("insert into kv values ('/a', 1, null, 'x', 'r'), ('/b', 1, null, 'x', 'r')");
         followed.one().await.unwrap();
         assert_eq!(followed.changes, 1, "the first batch has only one of the two changes");

@@ -134,9 +134,9 @@ async fn scan_all(store: &dyn Store, ranges: &[Range], fill: usize) -> Vec<(Stri
     all
 }
 
-fn claim_of(stream: &str, lane: u16, lanes: u16, seen_epoch: Option<u64>) -> Claim {
+fn claim_of(pipeline: &str, lane: u16, lanes: u16, seen_epoch: Option<u64>) -> Claim {
     Claim {
-        stream: PipelineId::new(stream),
+        pipeline: PipelineId::new(pipeline),
         lane,
         owner: Owner("tester".into()),
         scope: Scope { layout: "sqlite teleport".into(), extent: "all".into(), lanes, history: None },
@@ -158,7 +158,7 @@ fn changes(all: &[(Op, &str, &[u8])]) -> Changes {
         }
         batch.push(*op, false, table, key.as_bytes(), &bytes, 7);
     }
-    batch.mark(Position::at("1"));
+    batch.resume_at(Position::at("1"));
     let batch = Arc::new(batch);
     let mut changes = Changes::default();
     let held = changes.hold(&batch);
@@ -553,7 +553,7 @@ fn rig(journal: &str) -> driftless_testkit::conformance::Rig {
     let file = source.file();
     let (_, mode) = Journal::ALL.into_iter().find(|(name, _)| name.eq_ignore_ascii_case(journal)).unwrap();
     driftless_testkit::conformance::Rig {
-        stream: driftless_testkit::conformance::stream(),
+        pipeline: driftless_testkit::conformance::pipeline(),
         source: Arc::new(SqliteSource::open(&source.options()).unwrap()),
         store: Arc::new(source.store()),
         sink: Arc::new(SqliteSink::open(&Options { journal: Some(mode), ..sink.options() }).unwrap()),
@@ -571,7 +571,7 @@ mod rollback_journals_keep_the_contracts {
     }
 
     driftless_testkit::conformance!(rig);
-    driftless_testkit::conformance!(@each rig, only_one_of_two_concurrent_new_streams_gets_the_sink);
+    driftless_testkit::conformance!(@each rig, only_one_of_two_concurrent_new_pipelines_gets_the_sink);
 }
 
 mod write_ahead_logs_keep_the_contracts {

@@ -17,24 +17,24 @@ use super::image::{FAMILIES, Image, Pass};
 use super::rules::Rules;
 use super::{Filter, Reason, Verdict, ranges};
 
-/// Returns the transforms of one stream: for its source, and for its sink's store. `source` and `sink` read and change
-/// the bodies of the two backends.
+/// Returns the transforms of one pipeline: for its source, and for its sink's store. `source` and `sink` read and
+/// change the bodies of the two backends.
 ///
 /// # Errors
 /// Config, if the rules contradict each other.
 pub fn transforms(
-    stream: &str,
+    pipeline: &str,
     rules: &Rules,
     source: Arc<dyn Bodies>,
     sink: Arc<dyn Bodies>,
 ) -> Result<[Arc<dyn Transform>; 2]> {
     let image = Arc::new(Image { filter: Filter::new(rules)?, has_rules: !rules.is_empty(), source, sink });
-    let source = SourceFilter { stream: stream.to_owned(), image: Arc::clone(&image), logged: Mutex::default() };
+    let source = SourceFilter { pipeline: pipeline.to_owned(), image: Arc::clone(&image), logged: Mutex::default() };
     Ok([Arc::new(source), Arc::new(SinkFilter(image))])
 }
 
 struct SourceFilter {
-    stream: String,
+    pipeline: String,
     image: Arc<Image>,
     logged: Mutex<BTreeSet<String>>,
 }
@@ -52,9 +52,9 @@ impl SourceFilter {
     }
 
     fn report(&self, pass: &Pass) {
-        let stream = &self.stream;
+        let pipeline = &self.pipeline;
         for (why, count) in &pass.counts {
-            telemetry::left_out(stream, why.name(), *count);
+            telemetry::left_out(pipeline, why.name(), *count);
         }
         let unreadable = pass.counts.iter().any(|(why, _)| *why == Reason::NotJson);
         if !unreadable && pass.families.is_empty() {
@@ -62,11 +62,11 @@ impl SourceFilter {
         }
         let mut logged = self.logged.lock();
         if unreadable && logged.insert(String::new()) {
-            telemetry::not_json(stream);
+            telemetry::not_json(pipeline);
         }
         for family in &pass.families {
             if logged.len() <= FAMILIES && logged.insert(family.clone()) {
-                telemetry::unknown_family(stream, family);
+                telemetry::unknown_family(pipeline, family);
             }
         }
     }

@@ -82,7 +82,7 @@ impl Plan {
         if let Some(unused) = options.first() {
             let name = unused.name();
             return Err(Error::config(format!(
-                "cannot use `--to-audit`: the cluster has no further audit store to copy to {name}; {AUDIT_ROUTES}"
+                "cannot use `--to-audit`: the cluster has no further audit backend to copy to {name}; {AUDIT_ROUTES}"
             )));
         }
         assign(sources, &mut standby, &mut chosen, |dst, _| dst);
@@ -129,12 +129,12 @@ impl Plan {
             _ => format!("{part} in {}", src.name()),
         };
         if let Store::Unsupported(kind) = src {
-            let why = if kind == "stdout" { "Teleport only prints them" } else { "driftless cannot read that store" };
+            let why = if kind == "stdout" { "Teleport only prints them" } else { "driftless cannot read that backend" };
             return self.not_copied.push(format!("not copied: {what}, because {why}"));
         }
         let mut notes = Vec::new();
         let dst = match (dst, &self.region) {
-            (Some(Store::Unsupported(_)), _) => Err("driftless cannot write to the standby's store"),
+            (Some(Store::Unsupported(_)), _) => Err("driftless cannot write to the standby's backend"),
             (Some(dst), _) if dst.address() == src.address() => Err("the destination is the source itself"),
             (Some(dst), _) => Ok(dst),
             (None, Some(region)) => region::derive(src, region, &mut notes),

@@ -257,7 +257,7 @@ fn bad_input_is_named_without_its_value() {
         (&eks, "", ("state", secret), "cannot read `--to-state`: the URI's password seems to contain `#`"),
         (&eks, "", ("state", "s3://bucket"), "cannot read `--to-state`: the URI must begin with dynamodb://"),
         (&eks, "", ("recordings", "file://mnt/a"), "three slashes"),
-        (&eks, "", ("audit", "file:///mnt"), "no further audit store to copy to a folder"),
+        (&eks, "", ("audit", "file:///mnt"), "no further audit backend to copy to a folder"),
         ("teleport: {}", "us-west-2", no_option, "add `--to-state`"),
     ] {
         let error = try_init(cluster, to, &[option]).err().map(|error| error.to_string()).unwrap_or_default();

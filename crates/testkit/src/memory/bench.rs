@@ -59,7 +59,7 @@ impl Source for BenchSource {
         Box::pin(async { Ok([(Self::partition(), position_after(self.total))].into_iter().collect()) })
     }
 
-    fn pin(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async { Ok([(Self::partition(), Position::Start)].into_iter().collect()) })
     }
 
@@ -93,7 +93,7 @@ impl BenchTail {
                 batch.push(Op::Put, false, table, key, &self.source.body, n as i64);
             }
             self.delivered += transaction;
-            batch.mark(position_after(self.delivered));
+            batch.resume_at(position_after(self.delivered));
         }
     }
 }
@@ -131,7 +131,7 @@ impl Store for BenchSource {
 
     fn scan<'a>(&'a self, _: &'a Range, _: &'a Position, mut batch: Batch, _: usize) -> Fut<'a, Batch> {
         Box::pin(async {
-            batch.mark(Position::End);
+            batch.resume_at(Position::End);
             Ok(batch)
         })
     }
@@ -177,29 +177,30 @@ impl BenchSink {
 
 impl Sink for BenchSink {
     fn forget<'a>(&'a self, _: &'a PipelineId, _: &'a PipelineRecord) -> Fut<'a, ()> {
-        Box::pin(async { Err(driftless_core::error::Error::bug("cannot forget a stream: a benchmark never does")) })
+        Box::pin(async { Err(driftless_core::error::Error::bug("cannot forget a pipeline: a benchmark never does")) })
     }
 
     fn limits(&self) -> Limits {
         self.0.limits
     }
 
-    fn inspect<'a>(&'a self, stream: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
-        Box::pin(async { Ok(lock(&self.0.records).get(stream).cloned()) })
+    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
+        Box::pin(async { Ok(lock(&self.0.records).get(pipeline).cloned()) })
     }
 
     fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
         Box::pin(async move {
             let mut records = lock(&self.0.records);
             let record = records
-                .entry(claim.stream.clone())
+                .entry(claim.pipeline.clone())
                 .or_insert_with(|| PipelineRecord::new(claim.owner.clone(), claim.scope.clone()));
             let lane = record.lanes.get_mut(usize::from(claim.lane));
-            let lane = lane.ok_or_else(|| Error::bug("the stream was first claimed with fewer lanes").during(claim))?;
+            let lane =
+                lane.ok_or_else(|| Error::bug("the pipeline was first claimed with fewer lanes").during(claim))?;
             lane.epoch += 1;
             let writer = BenchWriter {
                 sink: Arc::clone(&self.0),
-                stream: claim.stream.clone(),
+                pipeline: claim.pipeline.clone(),
                 lane: usize::from(claim.lane),
                 rows: HashMap::default(),
             };
@@ -210,7 +211,7 @@ impl Sink for BenchSink {
 
 struct BenchWriter {
     sink: Arc<SinkState>,
-    stream: PipelineId,
+    pipeline: PipelineId,
     lane: usize,
     rows: HashMap<Vec<u8>, Vec<u8>, foldhash::fast::FixedState>,
 }
@@ -247,7 +248,7 @@ impl Writer for BenchWriter {
     fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
         self.take(&commit.changes);
         let mut records = lock(&self.sink.records);
-        let record = records.get_mut(&self.stream).expect("a writer's stream must exist");
+        let record = records.get_mut(&self.pipeline).expect("a writer's pipeline must exist");
         let lane = &mut record.lanes[self.lane];
         lane.number = commit.number;
         lane.checkpoint.retain(|partition| !commit.forget.contains(partition));

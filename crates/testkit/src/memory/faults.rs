@@ -16,8 +16,8 @@ use driftless_core::error::{Error, Result};
 pub enum Site {
     /// `Source::head`.
     Head,
-    /// `Source::pin`.
-    Pin,
+    /// `Source::snapshot_position`.
+    SnapshotPosition,
     /// `Source::tail`.
     Tail,
     /// `Tail::next`.
@@ -32,8 +32,8 @@ pub enum Site {
     Inspect,
     /// `Sink::claim`.
     Claim,
-    /// `Sink::heartbeat`.
-    Heartbeat,
+    /// `Sink::keepalive`.
+    Keepalive,
     /// `Writer::stage`.
     Stage,
     /// `Writer::commit`.
@@ -53,7 +53,7 @@ pub enum Outcome {
     /// connection breaks, too.
     Reject,
     /// The call takes effect, but the connection breaks before the answer. Commits that are queued behind the call may
-    /// take effect too, and also get no answer. For a call other than a claim, a heartbeat or a commit, this is the
+    /// take effect too, and also get no answer. For a call other than a claim, a keepalive or a commit, this is the
     /// same as [`Outcome::Reject`].
     AnswerLost,
     /// The caller gets an error, but the commit takes effect later, when the test calls
@@ -161,7 +161,7 @@ pub(super) async fn pass<S>(state: &std::sync::Mutex<S>, faults: fn(&mut S) -> &
     poll_fn(|cx| call.poll(faults(&mut lock(state)), cx)).await;
     call.refused(match site {
         Site::Head => "read the head of a memory source",
-        Site::Pin => "pin a memory source",
+        Site::SnapshotPosition => "pin a memory source",
         Site::Tail => "open the tail of a memory source",
         Site::Next => "follow a memory source",
         Site::Release => "release a memory source",
@@ -169,7 +169,7 @@ pub(super) async fn pass<S>(state: &std::sync::Mutex<S>, faults: fn(&mut S) -> &
         Site::Get => "read rows of a memory store",
         Site::Inspect => "inspect a memory sink",
         Site::Claim => "claim a lane of a memory sink",
-        Site::Heartbeat => "send a heartbeat to a memory sink",
+        Site::Keepalive => "send a keepalive to a memory sink",
         Site::Stage => "stage changes in a memory sink",
         Site::Commit => "commit to a memory sink",
     })

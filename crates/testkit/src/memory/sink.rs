@@ -1,4 +1,4 @@
-//! A memory sink: its rows, its records of streams, and the calls that change them.
+//! A memory sink: its rows, its records of pipelines, and the calls that change them.
 //!
 //! The sink applies a commit under its only lock, so data and checkpoint change in one step. On request, it records
 //! each such commit as [`Landed`], so that a test can rebuild every state that a reader could have seen.
@@ -28,8 +28,8 @@ pub type Written = Vec<((String, Vec<u8>), Option<Vec<u8>>)>;
 /// A commit that the sink has applied.
 #[derive(Clone, Debug)]
 pub struct Landed {
-    /// The stream of the commit.
-    pub stream: PipelineId,
+    /// The pipeline of the commit.
+    pub pipeline: PipelineId,
     /// The lane of the commit.
     pub lane: u16,
     /// The epoch of the writer that sent the commit.
@@ -50,7 +50,7 @@ pub struct Landed {
 #[derive(Clone, Default)]
 struct Data {
     rows: SinkRows,
-    streams: BTreeMap<PipelineId, PipelineRecord>,
+    pipelines: BTreeMap<PipelineId, PipelineRecord>,
     tables: Vec<Arc<Table>>,
 }
 
@@ -184,9 +184,9 @@ impl MemorySink {
         self.lock().data.rows.clone()
     }
 
-    /// Returns the record of a stream. Unlike `Sink::inspect`, it does not ask the plan, so it never fails.
-    pub fn record(&self, stream: &PipelineId) -> Option<PipelineRecord> {
-        self.lock().data.streams.get(stream).cloned()
+    /// Returns the record of a pipeline. Unlike `Sink::inspect`, it does not ask the plan, so it never fails.
+    pub fn record(&self, pipeline: &PipelineId) -> Option<PipelineRecord> {
+        self.lock().data.pipelines.get(pipeline).cloned()
     }
 
     pub(super) fn with_data<T>(&self, look: impl FnOnce(&SinkRows, &[Arc<Table>]) -> T) -> T {
@@ -205,8 +205,9 @@ impl State {
     /// Applies a commit if the lane's record allows it. `late` is set for a delayed commit.
     pub(super) fn land(&mut self, sent: &Sent, late: bool) -> Result<()> {
         let commit = &sent.commit;
-        let attempt = || format!("apply commit {} of lane {} of pipeline {}", commit.number, sent.lane, sent.stream);
-        let record = self.data.streams.get(&sent.stream).and_then(|stream| stream.lanes.get(usize::from(sent.lane)));
+        let attempt = || format!("apply commit {} of lane {} of pipeline {}", commit.number, sent.lane, sent.pipeline);
+        let record =
+            self.data.pipelines.get(&sent.pipeline).and_then(|pipeline| pipeline.lanes.get(usize::from(sent.lane)));
         let record = record.filter(|lane| lane.epoch == sent.epoch);
         let fenced = || Error::fenced("another process has claimed the lane").during(attempt());
         let record = record.ok_or_else(fenced)?;
@@ -232,8 +233,8 @@ impl State {
         if let Some(rows) = rows {
             self.data.rows = rows;
         }
-        let stream = self.data.streams.get_mut(&sent.stream).expect("the record was found above");
-        let lane = &mut stream.lanes[usize::from(sent.lane)];
+        let pipeline = self.data.pipelines.get_mut(&sent.pipeline).expect("the record was found above");
+        let lane = &mut pipeline.lanes[usize::from(sent.lane)];
         lane.number = commit.number;
         lane.checkpoint.retain(|partition| !commit.forget.contains(partition));
         for (partition, position) in commit.upto.iter() {
@@ -241,24 +242,24 @@ impl State {
             lane.checkpoint.advance(partition, position);
         }
         if let Some(landed) = &mut self.landed {
-            let (stream, checkpoint) = (sent.stream.clone(), lane.checkpoint.clone());
+            let (pipeline, checkpoint) = (sent.pipeline.clone(), lane.checkpoint.clone());
             let (lane, epoch, number) = (sent.lane, sent.epoch, commit.number);
-            landed.push(Landed { stream, lane, epoch, number, checkpoint, cleared, rows: written, late });
+            landed.push(Landed { pipeline, lane, epoch, number, checkpoint, cleared, rows: written, late });
         }
         Ok(())
     }
 
     fn claim(&mut self, claim: &Claim) -> Result<LaneRecord> {
-        let Takeover { record, lane, .. } = Takeover::of(claim, "", self.data.streams.get(&claim.stream), false)?;
-        self.data.streams.insert(claim.stream.clone(), record);
+        let Takeover { record, lane, .. } = Takeover::of(claim, "", self.data.pipelines.get(&claim.pipeline), false)?;
+        self.data.pipelines.insert(claim.pipeline.clone(), record);
         Ok(lane)
     }
 
-    fn heartbeat(&mut self, stream: &PipelineId, lane: u16, epoch: u64) {
-        let record = self.data.streams.get_mut(stream);
+    fn keepalive(&mut self, pipeline: &PipelineId, lane: u16, epoch: u64) {
+        let record = self.data.pipelines.get_mut(pipeline);
         let lane = record.and_then(|record| record.lanes.get_mut(usize::from(lane)));
         if let Some(lane) = lane.filter(|lane| lane.epoch == epoch) {
-            lane.heartbeat += 1;
+            lane.keepalive += 1;
         }
     }
 }
@@ -297,10 +298,10 @@ impl Sink for MemorySink {
         self.lock().limits
     }
 
-    fn inspect<'a>(&'a self, stream: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
+    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
         Box::pin(async move {
             pass(&self.state, |state| &mut state.faults, Site::Inspect).await?;
-            Ok(self.record(stream))
+            Ok(self.record(pipeline))
         })
     }
 
@@ -319,23 +320,23 @@ impl Sink for MemorySink {
         })
     }
 
-    fn heartbeat<'a>(&'a self, stream: &'a PipelineId, lane: u16, epoch: u64) -> Fut<'a, ()> {
+    fn keepalive<'a>(&'a self, pipeline: &'a PipelineId, lane: u16, epoch: u64) -> Fut<'a, ()> {
         Box::pin(async move {
-            let mut call = self.lock().faults.begin(Site::Heartbeat);
+            let mut call = self.lock().faults.begin(Site::Keepalive);
             std::future::poll_fn(|cx| call.poll(&mut self.lock().faults, cx)).await;
             if !matches!(call.outcome, Outcome::Reject | Outcome::Late) {
-                self.lock().heartbeat(stream, lane, epoch);
+                self.lock().keepalive(pipeline, lane, epoch);
             }
-            call.refused("send a heartbeat to a memory sink")
+            call.refused("send a keepalive to a memory sink")
         })
     }
 
-    fn forget<'a>(&'a self, stream: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
+    fn forget<'a>(&'a self, pipeline: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
         Box::pin(async move {
-            let streams = &mut self.lock().data.streams;
-            if let Some(known) = streams.get(stream) {
-                refuse_if_claimed(stream, seen, known)?;
-                streams.remove(stream);
+            let pipelines = &mut self.lock().data.pipelines;
+            if let Some(known) = pipelines.get(pipeline) {
+                refuse_if_claimed(pipeline, seen, known)?;
+                pipelines.remove(pipeline);
             }
             Ok(())
         })

@@ -26,10 +26,10 @@ impl Source for World {
         })
     }
 
-    fn pin(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async move {
-            pass(&self.state, |state| &mut state.faults, Site::Pin).await?;
-            let (head, last_head) = self.lock().pin();
+            pass(&self.state, |state| &mut state.faults, Site::SnapshotPosition).await?;
+            let (head, last_head) = self.lock().snapshot_position();
             self.wait_until_visible(last_head).await;
             Ok(head)
         })
@@ -63,7 +63,7 @@ impl World {
 impl State {
     /// Creates a slot at the head, unless there is an older slot, which keeps more of the log. Returns the head, and
     /// the number of the newest transaction.
-    fn pin(&mut self) -> (Checkpoint, u64) {
+    fn snapshot_position(&mut self) -> (Checkpoint, u64) {
         let head = self.report_head();
         if self.data.slot.is_none() {
             self.data.slot = Some(head.clone());

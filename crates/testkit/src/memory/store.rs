@@ -56,12 +56,12 @@ pub(super) fn page<'r>(
     for (key, body) in rows.filter(|(key, _)| *after == Position::Start || Position::at(key) > *after) {
         if batch.bytes() >= full.max(1) {
             let last = batch.row(batch.len() - 1).key.to_vec();
-            batch.mark(Position::at(last));
+            batch.resume_at(Position::at(last));
             return batch;
         }
         batch.push(Op::Put, false, table, key, body, 0);
     }
-    batch.mark(Position::End);
+    batch.resume_at(Position::End);
     batch
 }
 

@@ -99,7 +99,7 @@ impl MemoryTail {
         fill_from(shard, &mut delivered, &self.world, full, batch);
         if shard.closed && delivered.transaction >= shard.last {
             delivered.ended = true;
-            batch.mark(Position::End);
+            batch.resume_at(Position::End);
         }
         self.turn = index + 1;
         self.delivered.insert(batch.partition.clone(), delivered);
@@ -120,7 +120,7 @@ fn fill_from(shard: &Shard, delivered: &mut Delivered, world: &World, full: usiz
             delivered.changes += 1;
         }
         *delivered = Delivered { transaction: entry.transaction, changes: 0, ended: false };
-        batch.mark(position_after(entry.transaction));
+        batch.resume_at(position_after(entry.transaction));
         // A transaction without changes ends the batch, so that the engine also gets batches without changes.
         if batch.bytes() >= full || entry.changes.is_empty() {
             return;

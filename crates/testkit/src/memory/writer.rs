@@ -22,7 +22,7 @@ use crate::memory::sink::State;
 /// A commit that was sent, and has no answer yet.
 #[derive(Clone)]
 pub(super) struct Sent {
-    pub(super) stream: PipelineId,
+    pub(super) pipeline: PipelineId,
     pub(super) lane: u16,
     pub(super) epoch: u64,
     pub(super) commit: Arc<Commit>,
@@ -112,7 +112,7 @@ impl State {
 
 pub(super) struct MemoryWriter {
     sink: MemorySink,
-    stream: PipelineId,
+    pipeline: PipelineId,
     lane: u16,
     epoch: u64,
     connection: u64,
@@ -127,9 +127,9 @@ pub(super) struct MemoryWriter {
 impl MemoryWriter {
     pub(super) fn new(sink: MemorySink, claim: &Claim, taken: &LaneRecord) -> Self {
         let connection = sink.lock().connect();
-        let (stream, lane) = (claim.stream.clone(), claim.lane);
+        let (pipeline, lane) = (claim.pipeline.clone(), claim.lane);
         let (epoch, highest_sent) = (taken.epoch, taken.number);
-        Self { sink, stream, lane, epoch, connection, staged: false, with_stage: None, highest_sent }
+        Self { sink, pipeline, lane, epoch, connection, staged: false, with_stage: None, highest_sent }
     }
 
     /// Opens a new connection if the last one broke. Fails if the broken connection had staged changes, which are lost.
@@ -193,8 +193,8 @@ impl Writer for MemoryWriter {
             self.with_stage = Some(number);
         }
         self.highest_sent = self.highest_sent.max(number);
-        let (stream, lane, epoch, highest_sent) = (self.stream.clone(), self.lane, self.epoch, self.highest_sent);
-        let sent = Sent { stream, lane, epoch, commit, staged, lacks_stage, highest_sent, ticket, call };
+        let (pipeline, lane, epoch, highest_sent) = (self.pipeline.clone(), self.lane, self.epoch, self.highest_sent);
+        let sent = Sent { pipeline, lane, epoch, commit, staged, lacks_stage, highest_sent, ticket, call };
         connection.sent.push_back(sent);
         drop(state);
         Box::pin(poll_fn(move |cx| {

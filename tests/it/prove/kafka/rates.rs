@@ -51,7 +51,7 @@ async fn claim(topic: &str, format: &str) -> Box<dyn Writer> {
     let (pipeline, owner) = (&capture.pipelines[0], Owner("rates".into()));
     let (sink, stream) = (capture.open_sink(pipeline).unwrap().sink, PipelineId::new(pipeline.name.as_str()));
     let scope = Scope { layout: "cluster sqlite kafka".into(), extent: String::new(), lanes: 1, history: None };
-    let claim = Claim { stream, lane: 0, owner, scope, seen_epoch: None, seen_commit: None, foreign: false };
+    let claim = Claim { pipeline: stream, lane: 0, owner, scope, seen_epoch: None, seen_commit: None, foreign: false };
     let (_, mut writer) = sink.claim(&claim).await.unwrap();
     let upto = [(CheckpointEntry::Settled(1).id(), Position::End)].into_iter().collect();
     writer.commit(Arc::new(Commit { number: 1, changes: Changes::default(), forget: Vec::new(), upto })).await.unwrap();
@@ -81,7 +81,7 @@ impl Filled {
         let applier = configured(&kafka::shared().yaml(&topic, ""), UNUSED);
         for pipeline in &applier.pipelines {
             let source = applier.open_source(pipeline).unwrap().source;
-            pinned.push((source.pin().await.unwrap(), source));
+            pinned.push((source.snapshot_position().await.unwrap(), source));
         }
         write(writer.as_mut(), commits).await;
         // Readers see a commit a moment after its answer, but always before the next one ends.
@@ -93,9 +93,9 @@ impl Filled {
     /// Reads all `count` changes with one tail for each partition, and returns the duration.
     async fn read(&self, count: usize) -> Duration {
         let begun = Instant::now();
-        let read = self.pinned.iter().map(async |(pin, source)| {
+        let read = self.pinned.iter().map(async |(snapshot_position, source)| {
             let (head, pool) = (source.head().await.unwrap(), Pool::for_memory(self.memory));
-            let (mut tail, mut count) = (source.tail(pin, &pool).await.unwrap(), 0);
+            let (mut tail, mut count) = (source.tail(snapshot_position, &pool).await.unwrap(), 0);
             loop {
                 let batch = tail.next().await.unwrap();
                 count += batch.len();

@@ -1,8 +1,9 @@
 //! Edits the changes of a batch in place. A filter does this before any other code sees the batch.
 //!
-//! An edit preserves the number of changes, their order and the marks. So all positions stay the same. A change that is
-//! left out keeps its index but has no effect. A filter can remove such a change only if no position counts changes: in
-//! the result of a scan or of a lookup. An edit also removes left-out and replaced bytes from the batch's arena.
+//! An edit preserves the number of changes, their order and the resume points. So all positions stay the same. A change
+//! that is left out keeps its index but has no effect. A filter can remove such a change only if no position counts
+//! changes: in the result of a scan or of a lookup. An edit also removes left-out and replaced bytes from the batch's
+//! arena.
 
 use super::{Batch, Op, Row, Span, Steps};
 use crate::error::Result;
@@ -92,22 +93,22 @@ impl Batch {
     /// Removes the left-out changes, and adds them to [`Batch::forgotten`]. Returns how many of them came after the
     /// last remaining change. Only for rows of a scan or of a lookup, where no position counts changes.
     pub fn forget_left_out(&mut self) -> u64 {
-        let marks = &mut self.buffers.marks;
-        assert!(self.steps != Steps::Ordinal || marks.is_empty(), "cannot remove changes: positions count them");
+        let points = &mut self.buffers.points;
+        assert!(self.steps != Steps::Ordinal || points.is_empty(), "cannot remove changes: positions count them");
         let before = self.buffers.changes.len();
         let (mut kept, mut trailing) = (0, 0);
-        let mut of_mark = marks.iter_mut().peekable();
+        let mut of_point = points.iter_mut().peekable();
         let mut index = 0;
         self.buffers.changes.retain(|change| {
-            while let Some(mark) = of_mark.next_if(|mark| mark.changes <= index) {
-                mark.changes = kept;
+            while let Some(point) = of_point.next_if(|point| point.changes <= index) {
+                point.changes = kept;
             }
             index += 1;
             let keep = change.op != Op::Delete || !change.fresh || !change.key.is_empty();
             (kept, trailing) = if keep { (kept + 1, 0) } else { (kept, trailing + 1) };
             keep
         });
-        of_mark.for_each(|mark| mark.changes = kept);
+        of_point.for_each(|point| point.changes = kept);
         self.forgotten += (before - kept) as u64;
         trailing
     }
@@ -117,21 +118,21 @@ impl Batch {
         self.forgotten
     }
 
-    /// Moves the last mark of a scanned page back to the last row that the filter kept. Otherwise the mark would reveal
-    /// the key of a left-out row. `trailing` is the number of left-out rows at the page's end. They are subtracted from
-    /// [`Batch::forgotten`], because the next page reads them again. The page must not be empty.
+    /// Moves the last resume point of a scanned page back to the last row that the filter kept. Otherwise the resume
+    /// point would reveal the key of a left-out row. `trailing` is the number of left-out rows at the page's end. They
+    /// are subtracted from [`Batch::forgotten`], because the next page reads them again. The page must not be empty.
     pub fn end_with_last_change(&mut self, trailing: u64) {
         self.forgotten -= trailing;
         let last = self.position(self.len() - 1);
-        if let Some(mark) = self.buffers.marks.last_mut().filter(|mark| mark.upto > last) {
-            mark.upto = last;
+        if let Some(point) = self.buffers.points.last_mut().filter(|point| point.upto > last) {
+            point.upto = last;
         }
     }
 
-    /// Clears the marks, so that a scan by key can reuse this batch for its next page. The batch must be empty.
-    pub fn unmark(&mut self) {
-        assert!(self.is_empty(), "a batch must have no changes when `unmark` is called");
-        self.buffers.marks.clear();
+    /// Clears the resume points, so that a scan by key can reuse this batch for its next page. The batch must be empty.
+    pub fn clear_resume_points(&mut self) {
+        assert!(self.is_empty(), "a batch must have no changes when `clear_resume_points` is called");
+        self.buffers.points.clear();
         self.buffers.ends.clear();
         self.steps = Steps::Key;
     }
@@ -201,7 +202,7 @@ mod tests {
         for key in ["keep", "name", "drop", "gone"] {
             batch.push(Op::Put, true, table, key.as_bytes(), b"SECRET", 7);
         }
-        batch.mark(Position::at("name"));
+        batch.resume_at(Position::at("name"));
         batch
     }
 
@@ -239,7 +240,7 @@ mod tests {
             for index in 0..4 {
                 assert_eq!(after.position(index), before.position(index));
             }
-            assert_eq!((after.marks(), after.upto()), (before.marks(), before.upto()));
+            assert_eq!((after.resume_points(), after.upto()), (before.resume_points(), before.upto()));
         }
     }
 
@@ -290,7 +291,7 @@ mod tests {
             for key in ["a", "b", "c", "d"] {
                 page.push(Op::Put, false, table, key.as_bytes(), b"", 0);
                 if matches!(key, "b" | "d") {
-                    page.mark(Position::at(key));
+                    page.resume_at(Position::at(key));
                 }
             }
             let out = |row: Row<'_>| left_out.iter().any(|key| key.as_bytes() == row.key);
@@ -303,7 +304,7 @@ mod tests {
             assert_eq!((keys.as_slice(), page.forgotten()), (kept, passed));
             assert_eq!((page.upto(), page.closed()), (&Position::at(upto), kept.len()));
             let before_b = kept.iter().filter(|key| **key <= "b").count();
-            assert_eq!(page.marks()[0].changes, before_b);
+            assert_eq!(page.resume_points()[0].changes, before_b);
             assert_eq!(page.position(kept.len() - 1), Position::at(*kept.last().unwrap()));
         }
     }
@@ -313,11 +314,11 @@ mod tests {
         let mut page = batch(Steps::Key);
         page.edit(|_, _| Ok(Edit::LeaveOut)).unwrap();
         page.forget_left_out();
-        page.unmark();
+        page.clear_resume_points();
         assert_eq!((page.len(), page.upto(), page.forgotten()), (0, &Position::Start, 4));
         let table = page.table(&Arc::default());
         page.push(Op::Put, false, table, b"z", b"", 0);
-        page.mark(Position::at("z"));
+        page.resume_at(Position::at("z"));
         assert_eq!(page.position(0), Position::at("z"));
     }
 }

@@ -5,7 +5,8 @@
 //! meanwhile, driftless takes the pin again.
 //!
 //! A commit reaches the log first, and becomes visible to other sessions later. With a synchronous standby, this delay
-//! can be long. So [`pin`] reads the position, waits for the end of all open transactions, and only then returns.
+//! can be long. So [`snapshot_position`] reads the position, waits for the end of all open transactions, and only then
+//! returns.
 
 use std::time::{Duration, Instant};
 
@@ -28,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A position in the server's log from which the slot keeps all changes, and the server's state at that time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pin {
+pub struct SnapshotPosition {
     /// Identity of the server.
     pub identity: Identity,
     /// The pinned position. Every change up to it is visible to readers; every change after it comes from the slot.
@@ -36,20 +37,25 @@ pub struct Pin {
     /// Whether the slot was created for this pin.
     pub made_slot: bool,
     /// The publication at the time of the pin.
-    pub published: publication::State,
+    pub published: publication::PublicationState,
 }
 
-impl Pin {
+impl SnapshotPosition {
     /// Returns a checkpoint which says that `slot` is at the pinned position.
     pub fn checkpoint(&self, slot: &str) -> Checkpoint {
         self.identity.checkpoint(slot, self.at)
     }
 }
 
-/// Takes a [`Pin`]. First creates the publication and the slot, if they are missing or unusable. Each of `tables` must
+/// Takes a [`SnapshotPosition`]. First creates the publication and the slot, if they are missing or unusable. Each of `tables` must
 /// have a usable key. Set `followed` if this process is already reading the slot. The function then does not wait for
 /// the slot to become free.
-pub async fn pin(endpoint: &Endpoint, options: &Options, tables: &[TableName], followed: bool) -> Result<Pin> {
+pub async fn snapshot_position(
+    endpoint: &Endpoint,
+    options: &Options,
+    tables: &[TableName],
+    followed: bool,
+) -> Result<SnapshotPosition> {
     let client = endpoint.session(&Session::ADMIN).await?;
     let publication = options.publication();
     let mut conn = endpoint.replication().await?;
@@ -99,7 +105,7 @@ pub async fn pin(endpoint: &Endpoint, options: &Options, tables: &[TableName], f
         let at = head::flushed(&client).await?;
         wait_until_visible(&client).await?;
         if publication::inspect(&client, &publication).await? == published {
-            return Ok(Pin { identity, at, made_slot: !keep, published: published.unwrap_or_default() });
+            return Ok(SnapshotPosition { identity, at, made_slot: !keep, published: published.unwrap_or_default() });
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The marks that the engine keeps in a checkpoint, beside the positions of the source. Their names begin with `!`.
+//! The entries that the engine keeps in a checkpoint, beside the positions of the source. Their names begin with `!`.
 //!
 //! A *generation* is a first copy or a resync; each new one has the next number. A *walk* reads one store from end to
 //! end, in ranges.
@@ -12,7 +12,7 @@
 //! | `!settled/<n>` | `End`: the sink has become consistent in generation *n*, and stays so at later checkpoints |
 //! | `!loaded` | `End`: a complete copy was made once, so a new generation resyncs |
 //! | `!scope/<hash>` | `End`: hash of what the copy covers: its tables, exclusions and masks |
-//! | `!table/` | `End`: every table of the copy has a `!table/<id>` mark |
+//! | `!table/` | `End`: every table of the copy has a `!table/<id>` entry |
 //! | `!table/<id>` | a table of the copy; the position is a fingerprint of its definition, or `End` if unknown |
 //! | `!over/<partition>` | `End`: the lanes are forgetting this closed partition; some lanes may still list it |
 //! | `!replaced` | `End`: the sink found that its data does not match these positions |
@@ -54,7 +54,7 @@ pub enum CheckpointEntry<'a> {
     Loaded,
     /// The hash of the copy's scope.
     Scope(&'a str),
-    /// The id of a table that the copy covers. An extra mark with an empty id says that all tables are listed.
+    /// The id of a table that the copy covers. An extra entry with an empty id says that all tables are listed.
     Table(&'a str),
     /// A closed partition that the lanes are removing from their checkpoints.
     Ended(&'a str),
@@ -88,7 +88,7 @@ impl WalkId {
 
     /// Returns the ranges of this walk in `checkpoint`, with their positions.
     pub fn ranges(self, checkpoint: &Checkpoint) -> impl Iterator<Item = (&str, &Position)> {
-        checkpoint.marks().filter_map(move |(mark, position)| match mark {
+        checkpoint.entries().filter_map(move |(entry, position)| match entry {
             CheckpointEntry::Range(walk, name) if walk == self => Some((name, position)),
             _ => None,
         })
@@ -103,7 +103,7 @@ impl WalkId {
 }
 
 impl<'a> CheckpointEntry<'a> {
-    /// Reads a mark from the name of its partition. Returns `None` for a partition of the source.
+    /// Reads an entry from the name of its partition. Returns `None` for a partition of the source.
     pub fn of(partition: &'a PartitionId) -> Option<Self> {
         let name = partition.as_str().strip_prefix('!')?;
         let (kind, rest) = name.split_once('/').unwrap_or((name, ""));
@@ -133,12 +133,12 @@ impl<'a> CheckpointEntry<'a> {
         }
     }
 
-    /// Returns the walk of a [`Self::Walk`] or [`Self::Range`], and `None` for any other mark.
+    /// Returns the walk of a [`Self::Walk`] or [`Self::Range`], and `None` for any other entry.
     pub fn walk(self) -> Option<WalkId> {
         if let Self::Walk(walk) | Self::Range(walk, _) = self { Some(walk) } else { None }
     }
 
-    /// Returns the partition that has this mark as its name.
+    /// Returns the partition that has this entry as its name.
     pub fn id(self) -> PartitionId {
         PartitionId::new(self.to_string())
     }
@@ -177,12 +177,12 @@ impl fmt::Display for CheckpointEntry<'_> {
 mod tests {
     use super::*;
 
-    /// Compares the names of all marks with fixed texts. Checkpoints in destinations contain them, so they may never
+    /// Compares the names of all entries with fixed texts. Checkpoints in destinations contain them, so they may never
     /// change.
     #[test]
-    fn names_of_marks_are_stable() {
+    fn names_of_points_are_stable() {
         let walks = [WalkId::Snapshot(7), WalkId::Sweep(7), WalkId::Clone(7)];
-        let marks = [
+        let entries = [
             (CheckpointEntry::Walk(walks[0]), "!snapshot/7"),
             (CheckpointEntry::Range(walks[0], "a/b..c"), "!snapshot/7/a/b..c"),
             (CheckpointEntry::Walk(walks[1]), "!sweep/7"),
@@ -200,9 +200,9 @@ mod tests {
             (CheckpointEntry::Heartbeat("a/b"), "!heartbeat/a/b"),
             (CheckpointEntry::Source("x"), "!source/x"),
         ];
-        for (mark, name) in marks {
-            assert_eq!(mark.to_string(), name);
-            assert_eq!(CheckpointEntry::of(&PartitionId::new(name)), Some(mark));
+        for (entry, name) in entries {
+            assert_eq!(entry.to_string(), name);
+            assert_eq!(CheckpointEntry::of(&PartitionId::new(name)), Some(entry));
         }
         for other in ["pg/7/5/slot", "!repair", "!snapshot/x", "!snapshot", "!unknown/1"] {
             assert_eq!(CheckpointEntry::of(&PartitionId::new(other)), None, "{other}");

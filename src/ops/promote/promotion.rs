@@ -1,7 +1,7 @@
-//! Reads and writes the promotion mark, which says that a store is the live one; see [`Promotion`].
+//! Reads and writes the promotion record, which says that a store is the live one; see [`Promotion`].
 //!
-//! A later promotion may make the other side the live store. driftless then replaces the old promotion mark with an
-//! *end mark*, which says that this store is a copy again. So each store shows by itself whether it is live.
+//! A later promotion may make the other side the live store. driftless then replaces the old promotion record with an
+//! ended promotion, which says that this store is a copy again. So each store shows by itself whether it is live.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,18 +21,19 @@ use crate::ops::promote::Receipt;
 use crate::ops::route::Route;
 use crate::ops::status::inspect;
 
-/// Returns the destination's promotion mark, if the destination is the live store now.
+/// Returns the destination's promotion record, if the destination is the live store now.
 ///
 /// # Errors
 /// When the destination does not answer.
 pub async fn read(route: &Route) -> Result<Option<Promotion>> {
     let Some(guard) = route.guard() else { return Ok(None) };
-    let Some(mark) = guard.promotion().await? else { return Ok(None) };
-    // A PostgreSQL database has one mark for all pipelines. A pipeline that still has its record was not promoted.
+    let Some(promotion) = guard.promotion().await? else { return Ok(None) };
+    // A PostgreSQL database has one promotion record for all pipelines. A pipeline that still has its record was not
+    // promoted.
     let is_named =
-        matches!(&mark.role, PromotedRole::Live { pipelines, .. } if pipelines.contains(&route.pipeline.name));
+        matches!(&promotion.role, PromotedRole::Live { pipelines, .. } if pipelines.contains(&route.pipeline.name));
     let is_other = !is_named && inspect(route).await?.is_some();
-    Ok((!is_other).then_some(mark))
+    Ok((!is_other).then_some(promotion))
 }
 
 /// Returns the store of the destination's control record.
@@ -40,8 +41,7 @@ pub async fn read(route: &Route) -> Result<Option<Promotion>> {
 /// # Errors
 /// Config, if its backend has none.
 pub fn control(route: &Route) -> Result<&Arc<dyn ControlStore>> {
-    let none =
-        || Error::config(format!("cannot promote {}: {} cannot record a promotion", route.stream, route.sink.place));
+    let none = || Error::config(format!("cannot promote {}: {} cannot record a promotion", route.id, route.sink.place));
     route.sink.control.as_ref().ok_or_else(none)
 }
 
@@ -80,16 +80,16 @@ pub async fn set_live(
     Ok(warning)
 }
 
-/// Returns the hook with which `run` and `clone` write an end mark to the destination, once all their checks have
-/// passed.
+/// Returns the hook with which `run` and `clone` write an ended promotion to the destination, once all their checks
+/// have passed.
 pub fn demotion(route: &Route) -> Option<Arc<dyn Demote>> {
     Some(Arc::new(Sides::of(route).ok()?))
 }
 
-/// The marks of both sides of a pipeline.
+/// The promotion records of both sides of a pipeline.
 struct Sides {
     sink: Arc<dyn ControlStore>,
-    /// `None` if the source cannot have a mark, or is lost.
+    /// `None` if the source cannot have a promotion record, or is lost.
     source: Option<Arc<dyn ControlStore>>,
     /// Whether the user lets driftless write over a live cluster.
     overwrites: bool,
@@ -139,7 +139,7 @@ impl Demote for Sides {
     }
 }
 
-/// What a pipeline does to the mark of its destination.
+/// What a pipeline does to the promotion record of its destination.
 #[derive(Debug, PartialEq, Eq)]
 enum Demotion {
     Needless,
@@ -148,14 +148,14 @@ enum Demotion {
     Write(Promotion),
 }
 
-/// Decides which mark a destination gets before it becomes a copy. The end mark has the time of the latest promotion,
-/// and the source's cluster: a later `promote` needs both, and may find the source lost. Pure.
+/// Decides which promotion record a destination gets before it becomes a copy. The ended promotion has the time of the
+/// latest promotion, and the source's cluster: a later `promote` needs both, and may find the source lost. Pure.
 fn decide(known: Option<&Promotion>, source: Option<&Promotion>, overwrites: bool) -> Demotion {
     let stays_live = |known: &Promotion| known.is_live() && !source.is_some_and(|source| source.supersedes(known));
     if known.is_some_and(stays_live) && !overwrites {
         return Demotion::Forbidden;
     }
-    let at = known.into_iter().chain(source).map(|mark| mark.at).max();
+    let at = known.into_iter().chain(source).map(|promotion| promotion.at).max();
     let ended = at.map(|at| Promotion::ended(at, source.and_then(|source| source.cluster.clone())));
     ended.filter(|ended| known != Some(ended)).map_or(Demotion::Needless, Demotion::Write)
 }
@@ -174,7 +174,7 @@ mod tests {
         let (ended, ends) = (|at, id| Some(replica(at, id)), |at, id| Write(replica(at, id)));
         let cases = [
             ("nothing was ever promoted", None, None, false, Needless),
-            ("a replica of a promoted store", None, live(5, ours), false, ends(5, ours)),
+            ("a replica of a promoted backend", None, live(5, ours), false, ends(5, ours)),
             ("the same at the next start", ended(5, ours), live(5, ours), false, Needless),
             ("failback into a store that was lost", live(3, ours), live(5, ours), false, ends(5, ours)),
             ("the source was promoted earlier", live(5, ours), live(3, ours), false, Forbidden),
@@ -182,7 +182,7 @@ mod tests {
             ("the source is a replica again", live(3, ours), ended(5, ours), false, Forbidden),
             ("another cluster was promoted later", live(3, ours), live(5, theirs), false, Forbidden),
             ("both clusters are unknown", live(3, None), live(5, None), false, Forbidden),
-            ("the user overwrites a live store", live(5, ours), live(3, theirs), true, ends(5, theirs)),
+            ("the user overwrites a live backend", live(5, ours), live(3, theirs), true, ends(5, theirs)),
             ("an old replica is filled with other data", ended(5, ours), None, false, ends(5, None)),
         ];
         for (what, known, source, overwrites, expected) in cases {
