@@ -10,6 +10,7 @@
 //!
 //! To receive changes yourself, or to add a backend, implement the contracts of the crate `driftless-core`:
 //! `examples/own_sink` and `examples/own_backend` show how.
+#![warn(unreachable_pub)]
 
 #[doc(hidden)] // Only for `main.rs`.
 pub mod cli;

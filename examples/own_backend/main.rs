@@ -90,7 +90,7 @@ async fn main() -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use driftless_testkit::conformance::{Rig, Write, stream};
+    use driftless_testkit::conformance::{Rig, Write, pipeline};
     use driftless_testkit::teleport::{SqliteDb, assert_same, items, now_us};
 
     use super::*;
@@ -106,7 +106,7 @@ mod tests {
             control: None,
             sink_store: Arc::<Map>::clone(&sink),
             sink,
-            pipeline: stream(),
+            pipeline: pipeline(),
             write: Box::new(write),
             held: <[u8]>::to_vec,
             guard: Box::new(()),

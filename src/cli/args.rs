@@ -47,7 +47,7 @@ const FEATURES: [(&str, bool); 6] = [
 ];
 
 /// Returns the version, the commit, and the features of this build.
-pub fn version() -> &'static str {
+pub(crate) fn version() -> &'static str {
     static VERSION: LazyLock<String> = LazyLock::new(|| {
         let features: Vec<&str> = FEATURES.iter().filter(|(_, is_there)| *is_there).map(|(name, _)| *name).collect();
         let commit = option_env!("DRIFTLESS_BUILT_FROM").unwrap_or("debug build");
@@ -61,7 +61,7 @@ pub fn version() -> &'static str {
 #[derive(Debug, Parser)]
 #[command(name = "driftless", version = version(), propagate_version = true)]
 #[command(after_help = EXAMPLES, max_term_width = 110)]
-pub struct Cli {
+pub(crate) struct Cli {
     /// What to do.
     #[command(subcommand)]
     pub command: Command,
@@ -72,7 +72,7 @@ pub struct Cli {
 
 /// Options that every command has: the format of results and logs.
 #[derive(Clone, Copy, Debug, Args)]
-pub struct Output {
+pub(crate) struct Output {
     /// Write results to stdout as JSON, one object per line; logs stay on stderr
     #[arg(long, global = true)]
     pub json: bool,
@@ -87,7 +87,7 @@ pub struct Output {
 
 /// Format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum LogFormat {
+pub(crate) enum LogFormat {
     /// For people.
     Text,
     /// One JSON object per line.
@@ -96,7 +96,7 @@ pub enum LogFormat {
 
 /// The configuration file, and the pipelines to use from it.
 #[derive(Clone, Debug, Args)]
-pub struct Target {
+pub(crate) struct Target {
     /// Configuration file; Teleport's clone.yaml works unchanged
     #[arg(short, long, value_name = "FILE", env = "DRIFTLESS_CONFIG")]
     pub config: PathBuf,
@@ -107,7 +107,7 @@ pub struct Target {
 
 /// The commands.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Write the configuration that copies a Teleport cluster's state, audit events and recordings
     #[command(after_help = INIT)]
     Init(Init),
@@ -227,7 +227,7 @@ Fish: driftless completions fish > /etc/fish/completions/driftless.fish")]
 #[derive(Clone, Debug, Args)]
 #[command(group(ArgGroup::new("cluster").required(true)))]
 #[command(group(ArgGroup::new("destination").required(true).multiple(true)))]
-pub struct Init {
+pub(crate) struct Init {
     /// The teleport.yaml of an auth server
     #[arg(long, value_name = "FILE", group = "cluster")]
     pub teleport_config: Option<PathBuf>,
@@ -256,7 +256,7 @@ pub struct Init {
 
 /// The option `--overwrite-live-cluster`, which every command that writes accepts.
 #[derive(Clone, Copy, Debug, Args)]
-pub struct Overwrite {
+pub(crate) struct Overwrite {
     /// Write even if an auth server runs on the destination: this destroys its cluster
     #[arg(long)]
     pub overwrite_live_cluster: bool,
@@ -264,7 +264,7 @@ pub struct Overwrite {
 
 /// Options of `clone` and `run`.
 #[derive(Clone, Debug, Args)]
-pub struct Follow {
+pub(crate) struct Follow {
     /// Which configuration.
     #[command(flatten)]
     pub target: Target,
@@ -281,7 +281,7 @@ pub struct Follow {
 
 /// Options of `replay`.
 #[derive(Clone, Debug, Args)]
-pub struct Replay {
+pub(crate) struct Replay {
     /// Which configuration.
     #[command(flatten)]
     pub target: Target,
@@ -307,7 +307,7 @@ pub struct Replay {
 
 /// Options of `restore`.
 #[derive(Clone, Debug, Args)]
-pub struct Restore {
+pub(crate) struct Restore {
     /// Which configuration.
     #[command(flatten)]
     pub target: Target,
@@ -324,7 +324,7 @@ pub struct Restore {
 
 /// Options of `verify`.
 #[derive(Clone, Debug, Args)]
-pub struct Verify {
+pub(crate) struct Verify {
     /// Which configuration.
     #[command(flatten)]
     pub target: Target,
@@ -350,7 +350,7 @@ pub struct Verify {
 
 /// Options of `promote`.
 #[derive(Clone, Debug, Args)]
-pub struct Promote {
+pub(crate) struct Promote {
     /// Which configuration.
     #[command(flatten)]
     pub target: Target,
@@ -367,7 +367,7 @@ pub struct Promote {
 
 /// Options of `drill`.
 #[derive(Clone, Debug, Args)]
-pub struct Drill {
+pub(crate) struct Drill {
     /// Which configuration.
     #[command(flatten)]
     pub target: Target,
@@ -381,7 +381,7 @@ pub struct Drill {
 
 /// Options of `gate`.
 #[derive(Clone, Debug, Args)]
-pub struct Gate {
+pub(crate) struct Gate {
     /// Which configuration.
     #[command(flatten)]
     pub target: Target,
@@ -392,7 +392,7 @@ pub struct Gate {
 
 /// Options of `status`.
 #[derive(Clone, Debug, Args)]
-pub struct Status {
+pub(crate) struct Status {
     /// Which configuration.
     #[command(flatten)]
     pub target: Target,
@@ -403,7 +403,7 @@ pub struct Status {
 
 /// Options of `check`.
 #[derive(Clone, Debug, Args)]
-pub struct Check {
+pub(crate) struct Check {
     /// Which configuration.
     #[command(flatten)]
     pub target: Target,
@@ -414,7 +414,7 @@ pub struct Check {
 
 /// The commands of `journal`.
 #[derive(Clone, Debug, Subcommand)]
-pub enum Journal {
+pub(crate) enum Journal {
     /// List segments, readers and snapshots
     Ls(Target),
     /// Print changes as JSON lines; hides keys and values unless --values is given
@@ -429,7 +429,7 @@ the journal has several partitions. --from shows what was committed at that time
 
 /// Options of `journal show`.
 #[derive(Clone, Debug, Args)]
-pub struct Show {
+pub(crate) struct Show {
     /// Which configuration.
     #[command(flatten)]
     pub target: Target,
@@ -449,7 +449,7 @@ pub struct Show {
 
 /// Options of `demo`.
 #[derive(Clone, Debug, Args)]
-pub struct Demo {
+pub(crate) struct Demo {
     /// Keep the demo's files here instead of removing them
     #[arg(long, value_name = "DIR")]
     pub keep: Option<PathBuf>,

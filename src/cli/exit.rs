@@ -51,7 +51,7 @@ impl From<&Error> for Exit {
 }
 
 /// Writes an error to stderr as the last line of output, and returns the exit code.
-pub fn report(error: &Error, json: bool) -> Exit {
+pub(crate) fn report(error: &Error, json: bool) -> Exit {
     let exit = Exit::from(error);
     if exit != Exit::Done {
         write_line(&error.to_string(), exit, json);
@@ -73,7 +73,7 @@ fn write_line(sentence: &str, exit: Exit, json: bool) {
 
 /// Makes any panic end the process with exit code 1 and one line of output. The line contains the panic's message only
 /// if that is a constant.
-pub fn install_panic_hook(json: bool) {
+pub(crate) fn install_panic_hook(json: bool) {
     std::panic::set_hook(Box::new(move |info| {
         write_line(&describe(info), Exit::Failed, json);
         std::process::exit(i32::from(Exit::Failed as u8));

@@ -19,7 +19,7 @@ const EVENTS: usize = 20;
 
 /// One point of the page's charts. It covers half a minute.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Sample {
+pub(crate) struct Sample {
     /// The maximum of [`risk`] in this period, in seconds; NaN if unknown.
     pub risk: f64,
     /// Changes written to the copy per second.
@@ -28,7 +28,7 @@ pub struct Sample {
 
 /// An entry in the page's list of events, such as a takeover or a resync.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Event {
+pub(crate) struct Event {
     /// When this process noticed the event.
     pub at: Micros,
     /// What happened, in one sentence.
@@ -37,7 +37,7 @@ pub struct Event {
 
 /// The chart samples and the events of one pipeline in the last hours.
 #[derive(Debug, Default)]
-pub struct History {
+pub(crate) struct History {
     samples: VecDeque<Sample>,
     events: VecDeque<Event>,
     last: Status,
@@ -49,14 +49,14 @@ pub struct History {
 
 /// Returns how many seconds of changes would be lost if the source failed now. Returns `None` if the copy is
 /// incomplete, or if its age is not known yet.
-pub fn risk(status: &Status, now: Micros) -> Option<f64> {
+pub(crate) fn risk(status: &Status, now: Micros) -> Option<f64> {
     let complete = status.complete.filter(|_| has_been_consistent(status));
     complete.map(|complete| (now - complete).max(0) as f64 / 1e6)
 }
 
 impl History {
     /// Records the current status. Call it about once a second.
-    pub fn note(&mut self, status: Status, now: Micros) {
+    pub(crate) fn note(&mut self, status: Status, now: Micros) {
         if self.since.0 == 0 {
             self.open_sample = (now, status.changes, f64::NAN);
         }
@@ -87,17 +87,17 @@ impl History {
     }
 
     /// Returns the samples, the oldest first.
-    pub fn samples(&self) -> impl ExactSizeIterator<Item = &Sample> + Clone {
+    pub(crate) fn samples(&self) -> impl ExactSizeIterator<Item = &Sample> + Clone {
         self.samples.iter()
     }
 
     /// Returns the events, the newest first.
-    pub fn events(&self) -> impl Iterator<Item = &Event> {
+    pub(crate) fn events(&self) -> impl Iterator<Item = &Event> {
         self.events.iter()
     }
 
     /// Estimates the seconds until the first copy is complete, from its average speed so far.
-    pub fn seconds_left(&self, now: Micros) -> Option<f64> {
+    pub(crate) fn seconds_left(&self, now: Micros) -> Option<f64> {
         let (walk, (since, begun)) = (&self.last.walk, self.since);
         let done = walk.ranges_done.saturating_sub(begun);
         let elapsed = Duration::from_micros((now - since).max(0).unsigned_abs());

@@ -34,7 +34,7 @@ use crate::ops::view::{State, View, Views, unready};
 const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The data that the server shows.
-pub struct Dashboard {
+pub(crate) struct Dashboard {
     /// Each pipeline with its `lag_budget`.
     pub pipelines: Vec<(StatusHandle, Duration)>,
     /// The names of both sides of each pipeline.
@@ -47,13 +47,17 @@ pub struct Dashboard {
 
 impl Dashboard {
     /// Creates the dashboard, with an empty history for each pipeline.
-    pub fn new(pipelines: Vec<(StatusHandle, Duration)>, sides: Vec<[String; 2]>, metrics: PrometheusHandle) -> Self {
+    pub(crate) fn new(
+        pipelines: Vec<(StatusHandle, Duration)>,
+        sides: Vec<[String; 2]>,
+        metrics: PrometheusHandle,
+    ) -> Self {
         let histories = Mutex::new(pipelines.iter().map(|_| History::default()).collect());
         Self { pipelines, sides, metrics, histories }
     }
 
     /// Returns the reasons why the process is not ready: one line for each pipeline that is not ready.
-    pub fn unready(&self) -> Vec<String> {
+    pub(crate) fn unready(&self) -> Vec<String> {
         let reason = |(shared, budget): &(StatusHandle, Duration)| {
             let status = shared.get();
             unready(&status, *budget).map(|why| format!("{}: {}", status.name, why))
@@ -99,7 +103,7 @@ impl Dashboard {
 
 /// The listening socket of the status server.
 #[derive(Debug)]
-pub struct Server {
+pub(crate) struct Server {
     listener: TcpListener,
 }
 
@@ -109,7 +113,7 @@ impl Server {
     /// # Errors
     /// Transient, if the address is not available, because another process may release it. Config, for any other
     /// reason.
-    pub async fn bind(address: SocketAddr) -> Result<Self> {
+    pub(crate) async fn bind(address: SocketAddr) -> Result<Self> {
         let listener = TcpListener::bind(address).await.map_err(|error| {
             let (fault, why) = match error.kind() {
                 ErrorKind::AddrInUse => (
@@ -131,7 +135,7 @@ impl Server {
     ///
     /// # Errors
     /// Those of [`Server::bind`].
-    pub async fn bind_default(address: SocketAddr) -> Result<Self> {
+    pub(crate) async fn bind_default(address: SocketAddr) -> Result<Self> {
         let taken = match Self::bind(address).await {
             Ok(server) => return Ok(server),
             Err(taken) => taken,
@@ -143,12 +147,12 @@ impl Server {
     }
 
     /// Returns the address on which the server listens. If port 0 was requested, the address has the actual port.
-    pub fn address(&self) -> Option<SocketAddr> {
+    pub(crate) fn address(&self) -> Option<SocketAddr> {
         self.listener.local_addr().ok()
     }
 
     /// Answers requests until `stop` is cancelled, and then closes all open connections.
-    pub async fn serve(self, dashboard: Arc<Dashboard>, stop: CancellationToken) {
+    pub(crate) async fn serve(self, dashboard: Arc<Dashboard>, stop: CancellationToken) {
         let mut router = router(Arc::clone(&dashboard));
         if self.address().is_some_and(|address| address.ip().is_loopback()) {
             router = router.layer(middleware::map_request(refuse_other_hosts));

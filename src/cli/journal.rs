@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use driftless_core::error::Result;
-use driftless_core::model::{Checkpoint, Micros, Op, commit_time, shown};
+use driftless_core::model::{Checkpoint, Op, commit_time, shown};
 use driftless_journal::{Cursor, SegmentInfo, Snapshot};
 use jiff::Timestamp;
 use serde::{Serialize, Serializer};

@@ -10,14 +10,14 @@ use crate::cli::args::Cli;
 use crate::cli::print::Printer;
 
 /// Prints the script with which `shell` completes commands and options.
-pub fn completions(shell: Shell, printer: Printer) -> Result<()> {
+pub(crate) fn completions(shell: Shell, printer: Printer) -> Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "driftless", &mut script);
     printer.text(&String::from_utf8_lossy(&script))
 }
 
 /// Writes one man page for driftless and one for each command into the folder `dir`, which must exist.
-pub fn pages(dir: &Path) -> Result<()> {
+pub(crate) fn pages(dir: &Path) -> Result<()> {
     clap_mangen::generate_to(Cli::command(), dir)
         .map_err(|error| Error::config(format!("cannot write man pages into {}", dir.display())).because(error))
 }

@@ -17,7 +17,7 @@ const PAGE: &str = include_str!("page.html");
 const CHART: (f64, f64) = (600.0, 80.0);
 
 /// One pipeline, as the page shows it.
-pub struct PipelineInfo<'p> {
+pub(crate) struct PipelineInfo<'p> {
     /// The pipeline's current status.
     pub status: Status,
     /// The names of the pipeline's source and destination.
@@ -42,7 +42,7 @@ struct Headline {
 }
 
 /// Returns the page.
-pub fn page(pipelines: &[PipelineInfo<'_>], now: Micros) -> String {
+pub(crate) fn page(pipelines: &[PipelineInfo<'_>], now: Micros) -> String {
     let (headline, version) = (headline(pipelines, now), env!("CARGO_PKG_VERSION"));
     let pipelines: Vec<Value> = pipelines.iter().map(|shown| section(shown, now)).collect();
     let values = context! { headline, pipelines, version, time => time(now) };

@@ -18,31 +18,31 @@ use crate::ops::view::{State, View, Views};
 
 /// Prints results as text or as JSON.
 #[derive(Clone, Copy, Debug)]
-pub struct Printer {
+pub(crate) struct Printer {
     /// Whether to print JSON instead of text.
     pub json: bool,
 }
 
 impl Printer {
     /// If `json` is set, prints `value` as JSON. Otherwise prints `text`.
-    pub fn either(self, value: &impl Serialize, text: &str) -> Result<()> {
+    pub(crate) fn either(self, value: &impl Serialize, text: &str) -> Result<()> {
         let written = if self.json { write(&json_line(value)) } else { write(text) };
         written.map(drop)
     }
 
     /// If `json` is set, prints the event `name` with its `fields` as JSON. Otherwise prints `text`.
-    pub fn event(self, name: &str, fields: &impl Serialize, text: &str) -> Result<()> {
+    pub(crate) fn event(self, name: &str, fields: &impl Serialize, text: &str) -> Result<()> {
         self.either(&Event { event: name, fields }, text)
     }
 
     /// Prints the status of every pipeline. Returns false if stdout is closed.
-    pub fn status(self, views: &Views) -> Result<bool> {
+    pub(crate) fn status(self, views: &Views) -> Result<bool> {
         write(&if self.json { json_line(views) } else { table(&views.pipelines) })
     }
 
     /// Draws the status of every pipeline on `screen`, if stdout is a terminal, and otherwise prints it. Returns false
     /// if stdout is closed.
-    pub fn draw(self, views: &Views, screen: &mut Screen) -> Result<bool> {
+    pub(crate) fn draw(self, views: &Views, screen: &mut Screen) -> Result<bool> {
         match width().filter(|_| !self.json) {
             Some(width) => write(&screen.draw(views, width, &time(wall_clock()), Instant::now())),
             None => self.status(views),
@@ -50,22 +50,22 @@ impl Printer {
     }
 
     /// Prints the result of a copy.
-    pub fn copied(self, copied: &Copied) -> Result<()> {
+    pub(crate) fn copied(self, copied: &Copied) -> Result<()> {
         self.event("done", copied, &copied_text(copied))
     }
 
     /// Prints the result of a comparison.
-    pub fn verified(self, verified: &Verified) -> Result<()> {
+    pub(crate) fn verified(self, verified: &Verified) -> Result<()> {
         self.either(verified, &verified_text(verified))
     }
 
     /// Prints a key whose rows differ between the sides. The caller has hidden the secret parts of `key`.
-    pub fn difference(self, what: &str, key: &str) -> Result<()> {
+    pub(crate) fn difference(self, what: &str, key: &str) -> Result<()> {
         self.event("difference", &json!({ "what": what, "key": key }), &format!("  {what}: {key}\n"))
     }
 
     /// Prints all findings of `check`, the worst ones first.
-    pub fn findings(self, mut findings: Vec<CheckResult>) -> Result<()> {
+    pub(crate) fn findings(self, mut findings: Vec<CheckResult>) -> Result<()> {
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
         let is_coloured = width().is_some() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
         findings.iter().try_for_each(|finding| self.event("finding", finding, &finding_text(finding, is_coloured)))?;
@@ -81,18 +81,18 @@ impl Printer {
     }
 
     /// Prints `text` unchanged, even if `json` is set.
-    pub fn text(self, text: &str) -> Result<()> {
+    pub(crate) fn text(self, text: &str) -> Result<()> {
         write(text).map(drop)
     }
 
     /// Prints the IAM policy of one side.
-    pub fn policy(self, policy: &Policy) -> Result<()> {
+    pub(crate) fn policy(self, policy: &Policy) -> Result<()> {
         let document = serde_json::to_string_pretty(&policy.policy).unwrap_or_default();
         self.event("policy", policy, &format!("{} {}:\n{document}\n", policy.name, policy.side))
     }
 
     /// Prints that a replication slot was dropped, or the SQL statement that an administrator must run to drop it.
-    pub fn dropped(self, dropped: &Dropped) -> Result<()> {
+    pub(crate) fn dropped(self, dropped: &Dropped) -> Result<()> {
         let Dropped { name, what, advice, .. } = dropped;
         let advice = if advice.is_empty() { String::new() } else { format!("    {advice}\n") };
         self.event("dropped", dropped, &format!("{name}: {what}\n{advice}"))

@@ -24,7 +24,7 @@ static BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
 
 /// A writer for stderr that hides the progress bars while it writes.
 #[derive(Clone, Copy, Debug)]
-pub struct Stderr;
+pub(crate) struct Stderr;
 
 impl Write for Stderr {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
@@ -37,7 +37,7 @@ impl Write for Stderr {
 }
 
 /// Runs `work`, and shows what the pipelines do until it ends. If `draw` is true and stderr is a terminal, shows bars.
-pub async fn during<T>(pipelines: Vec<StatusHandle>, draw: bool, work: impl Future<Output = T>) -> T {
+pub(crate) async fn during<T>(pipelines: Vec<StatusHandle>, draw: bool, work: impl Future<Output = T>) -> T {
     let showing = tokio::spawn(show(pipelines, draw));
     let result = work.await;
     showing.abort();

@@ -10,18 +10,18 @@ use tokio_util::sync::CancellationToken;
 use crate::cli::exit::Exit;
 
 /// Listens for signals. The first signal cancels the returned token, and logs how to stop at once.
-pub fn listen() -> Result<CancellationToken> {
+pub(crate) fn listen() -> Result<CancellationToken> {
     start(|| tracing::info!("stopping: finishing the writes in progress; press Ctrl-C again to stop at once"))
 }
 
 /// Listens for signals, like [`listen`], for a command that only reads. Logs nothing at the first signal.
-pub fn listen_quietly() -> Result<CancellationToken> {
+pub(crate) fn listen_quietly() -> Result<CancellationToken> {
     start(|| {})
 }
 
 /// Listens for the signal that a terminal sends when it closes.
 #[cfg(feature = "sqlite")]
-pub fn hangup() -> Result<tokio::signal::unix::Signal> {
+pub(crate) fn hangup() -> Result<tokio::signal::unix::Signal> {
     signal(SignalKind::hangup()).map_err(|error| Error::bug("cannot listen for signals").because(error))
 }
 

@@ -11,7 +11,7 @@ use tracing_subscriber::fmt::MakeWriter;
 
 /// Format of the log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
+pub(crate) enum Format {
     /// Text for people.
     Text,
     /// One JSON object per line.
@@ -20,7 +20,7 @@ pub enum Format {
 
 /// Sends log lines to `writer`. With `verbose` 0 they contain what an operator needs, with 1 also details, with 2
 /// everything.
-pub fn start_logs<W>(verbose: u8, format: Format, colours: bool, writer: W)
+pub(crate) fn start_logs<W>(verbose: u8, format: Format, colours: bool, writer: W)
 where
     W: for<'w> MakeWriter<'w> + Send + Sync + 'static,
 {
@@ -44,7 +44,7 @@ where
 
 /// Starts to record metrics, and returns the handle that reads them. Counters and gauges that were created before this
 /// call record nothing.
-pub fn start_metrics() -> Result<PrometheusHandle> {
+pub(crate) fn start_metrics() -> Result<PrometheusHandle> {
     static HANDLE: Mutex<Option<PrometheusHandle>> = Mutex::new(None);
     // Keep the lock during the installation. Otherwise two callers at once would each install a recorder, and the
     // second one fails.
@@ -73,7 +73,7 @@ const STATES: [&str; 9] = [
 ];
 
 /// Updates the metrics about the state of a pipeline. Called when `/metrics` is read.
-pub fn pipeline(pipeline: &str, state: &str, lag_changes: Option<u64>, ready: bool) {
+pub(crate) fn pipeline(pipeline: &str, state: &str, lag_changes: Option<u64>, ready: bool) {
     let one = |yes: bool| if yes { 1.0 } else { 0.0 };
     for word in STATES {
         gauge!(names::STATE, "pipeline" => pipeline.to_owned(), "state" => word).set(one(word == state));
@@ -84,7 +84,7 @@ pub fn pipeline(pipeline: &str, state: &str, lag_changes: Option<u64>, ready: bo
 }
 
 /// Runs the recorder's periodic cleanup, which bounds its memory even if no program reads `/metrics`. Never returns.
-pub async fn upkeep(handle: PrometheusHandle) {
+pub(crate) async fn upkeep(handle: PrometheusHandle) {
     loop {
         tokio::time::sleep(std::time::Duration::from_secs(5)).await;
         handle.run_upkeep();

@@ -24,13 +24,13 @@ struct Readings {
 
 /// Draws the status of all pipelines, and remembers what it needs for rates.
 #[derive(Default)]
-pub struct Screen {
+pub(crate) struct Screen {
     seen: BTreeMap<String, Readings>,
 }
 
 impl Screen {
     /// Returns the screen for a terminal with `width` columns. `clock` is the time to show.
-    pub fn draw(&mut self, views: &Views, width: usize, clock: &str, now: Instant) -> String {
+    pub(crate) fn draw(&mut self, views: &Views, width: usize, clock: &str, now: Instant) -> String {
         let mut out = format!("{CLEAR}{clock}  Ctrl-C closes this view; replication continues\n");
         let mut head = HEAD;
         // Leave room for the reasons.

@@ -22,7 +22,7 @@ const STEADY: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// The first error that stopped a capture. It is returned once all captures have ended.
-pub async fn capture(config: &Config, stop: &CancellationToken) -> Result<()> {
+pub(crate) async fn capture(config: &Config, stop: &CancellationToken) -> Result<()> {
     let mut readers: Vec<(String, Arc<Relay>)> = Vec::new();
     for pipeline in &config.pipelines {
         // Otherwise the source would forget changes that `run` never reads from the journal.

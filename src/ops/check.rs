@@ -20,7 +20,7 @@ use crate::ops::status::inspect;
 use crate::ops::{owner, pair, shared, work};
 
 /// Returns the findings about a pipeline that copies objects.
-pub async fn check_objects(config: &Config, pipeline: &ObjectPipeline) -> Vec<CheckResult> {
+pub(crate) async fn check_objects(config: &Config, pipeline: &ObjectPipeline) -> Vec<CheckResult> {
     let mut findings = Findings { name: pipeline.name.clone(), list: Vec::new(), failed: Vec::new() };
     match ObjectRoute::open(config, pipeline) {
         Ok(route) => {
@@ -33,7 +33,7 @@ pub async fn check_objects(config: &Config, pipeline: &ObjectPipeline) -> Vec<Ch
 }
 
 /// Returns the findings about a pipeline that copies rows.
-pub async fn check_pipeline(config: &Config, pipeline: &Pipeline) -> Vec<CheckResult> {
+pub(crate) async fn check_pipeline(config: &Config, pipeline: &Pipeline) -> Vec<CheckResult> {
     let mut findings = Findings { name: pipeline.name.clone(), list: Vec::new(), failed: Vec::new() };
     match Route::open(config, pipeline) {
         Ok(route) => {
@@ -47,7 +47,7 @@ pub async fn check_pipeline(config: &Config, pipeline: &Pipeline) -> Vec<CheckRe
 }
 
 /// Merges the findings of all slices of one pipeline. Shows a repeated finding once, under the pipeline's name.
-pub fn merged(siblings: Vec<Vec<CheckResult>>) -> Vec<CheckResult> {
+pub(crate) fn merged(siblings: Vec<Vec<CheckResult>>) -> Vec<CheckResult> {
     let general = |finding: &CheckResult| finding.what.replace(&finding.name, Slice::pipeline(&finding.name));
     let mut all: Vec<CheckResult> = Vec::new();
     for finding in siblings.into_iter().flatten() {
@@ -64,7 +64,7 @@ pub fn merged(siblings: Vec<Vec<CheckResult>>) -> Vec<CheckResult> {
 ///
 /// # Errors
 /// Config, if a pipeline cannot be opened.
-pub fn policies(config: &Config) -> Result<Vec<Policy>> {
+pub(crate) fn policies(config: &Config) -> Result<Vec<Policy>> {
     let mut all = Vec::new();
     // All slices of a pipeline need the same policies.
     for pipeline in config.pipelines.iter().filter(|one| one.src.slice().is_none_or(|slice| slice.index == 0)) {

@@ -33,7 +33,7 @@ const MAX_PATH: usize = 107;
 
 /// A client's request on the control socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Request {
+pub(crate) enum Request {
     /// Return the pipeline's status, a [`View`].
     Status,
     /// Compare both sides and write the differences. The answer comes when that is done.
@@ -45,11 +45,11 @@ pub enum Request {
 }
 
 /// The answer to a request that can fail.
-pub type Answer = Result<Json<Value>, (StatusCode, String)>;
+pub(crate) type Answer = Result<Json<Value>, (StatusCode, String)>;
 
 impl Request {
     /// Returns the request's path.
-    pub fn path(self) -> &'static str {
+    pub(crate) fn path(self) -> &'static str {
         match self {
             Self::Status => "/status",
             Self::Repair => "/repair",
@@ -60,12 +60,12 @@ impl Request {
 }
 
 /// Turns the result of a request into its answer.
-pub fn answer(result: Result<Value>) -> Answer {
+pub(crate) fn answer(result: Result<Value>) -> Answer {
     result.map(Json).map_err(|error| (StatusCode::CONFLICT, error.to_string()))
 }
 
 /// Returns the routes that every pipeline has. [`Request::Stop`] cancels `halt`.
-pub fn router(status: StatusHandle, halt: CancellationToken) -> Router {
+pub(crate) fn router(status: StatusHandle, halt: CancellationToken) -> Router {
     let stop = move || async move {
         halt.cancel();
         Json(())
@@ -76,7 +76,7 @@ pub fn router(status: StatusHandle, halt: CancellationToken) -> Router {
 }
 
 /// The listening socket of a running process. When this value is dropped, the socket's file is removed.
-pub struct Server {
+pub(crate) struct Server {
     listener: UnixListener,
     path: PathBuf,
 }
@@ -93,7 +93,7 @@ impl Server {
     ///
     /// # Errors
     /// Config, if the socket cannot be created.
-    pub fn bind(local: &Local) -> Result<Self> {
+    pub(crate) fn bind(local: &Local) -> Result<Self> {
         let path = local.file(SOCKET);
         let failed = |error| unusable("listen on", &path, error);
         match std::fs::remove_file(&path) {
@@ -107,7 +107,7 @@ impl Server {
     }
 
     /// Answers requests until `work` has ended, and returns its result.
-    pub async fn during<T>(self, router: Router, work: impl Future<Output = T>) -> T {
+    pub(crate) async fn during<T>(self, router: Router, work: impl Future<Output = T>) -> T {
         let over = CancellationToken::new();
         let ends = over.clone().drop_guard();
         // A task of its own answers even while the pipeline is busy.
@@ -128,13 +128,13 @@ impl Server {
 /// # Errors
 /// Transient, if the process went away or did not answer in time. Rejected, with the process's own message, if the
 /// request failed. Corrupt, if the process runs another version of driftless.
-pub async fn ask(local: &Local, request: Request, timeout: Duration) -> Result<Option<Value>> {
+pub(crate) async fn ask(local: &Local, request: Request, timeout: Duration) -> Result<Option<Value>> {
     let late = |_| Error::transient(format!("no answer within {} s", timeout.as_secs())).during(attempt(local));
     tokio::time::timeout(timeout, exchange(local, request)).await.map_err(late)?
 }
 
 /// What is known of the process that runs a pipeline on this machine.
-pub enum Process {
+pub(crate) enum Process {
     /// There is none.
     Absent,
     /// It listens, but does not answer in time.
@@ -147,7 +147,7 @@ pub enum Process {
 ///
 /// # Errors
 /// Corrupt, if the process runs another version of driftless.
-pub async fn status(local: &Local, timeout: Duration) -> Result<Process> {
+pub(crate) async fn status(local: &Local, timeout: Duration) -> Result<Process> {
     match tokio::time::timeout(timeout, exchange(local, Request::Status)).await {
         Err(_) => Ok(Process::Unresponsive),
         Ok(Ok(Some(view))) => serde_json::from_value(view).map(Process::Answers).map_err(|_| other_version(local)),

@@ -29,7 +29,7 @@ pub(super) async fn once(mut work: Work, route: &Route) -> Result<Option<copy_on
 ///
 /// # Errors
 /// The error that ended the copy, with what an operator must do about it.
-pub async fn copy(
+pub(crate) async fn copy(
     config: &Config,
     pipeline: &Pipeline,
     status: StatusHandle,

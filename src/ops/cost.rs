@@ -16,7 +16,7 @@ const NAMED: usize = 10;
 
 /// The size of a first copy, and the items that it would leave out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Cost {
+pub(crate) struct Cost {
     /// Items that a first copy would write.
     pub items: u64,
     /// Write units that the destination charges for the `items`; `None` if it charges none.
@@ -31,7 +31,7 @@ pub struct Cost {
 ///
 /// # Errors
 /// When the source cannot be read.
-pub async fn cost(store: &dyn Store, converter: &dyn Converter, sink: &Capacity) -> Result<Cost> {
+pub(crate) async fn cost(store: &dyn Store, converter: &dyn Converter, sink: &Capacity) -> Result<Cost> {
     let (mut cost, mut body) = (Cost::default(), Vec::new());
     let now = wall_clock();
     let count = |row: Row<'_>| {

@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Result of the demo.
 #[derive(Clone, Debug)]
-pub struct DemoResult {
+pub(crate) struct DemoResult {
     /// Writes to the cluster during the demo.
     pub writes: u64,
     /// Number of writes that the cluster received while the replicator was dead.
@@ -40,7 +40,7 @@ pub struct DemoResult {
 ///
 /// # Errors
 /// When a step fails, with what was attempted.
-pub async fn demo(keep: Option<&Path>, say: &mut (dyn FnMut(&str) + Send)) -> Result<DemoResult> {
+pub(crate) async fn demo(keep: Option<&Path>, say: &mut (dyn FnMut(&str) + Send)) -> Result<DemoResult> {
     let folder = Folder::new(keep)?;
     let cluster = create_cluster(&folder.path.join("cluster"))?;
     say(&format!("created a cluster's backend with {ITEMS} items: {}", cluster.display()));

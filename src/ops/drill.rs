@@ -52,7 +52,7 @@ const ENVIRONMENT: [&str; 2] = ["HOME", "PATH"];
 
 /// The auth server that a rehearsal starts.
 #[derive(Clone, Copy, Debug)]
-pub struct Program<'p> {
+pub(crate) struct Program<'p> {
     /// The `teleport` program.
     pub teleport: &'p Path,
     /// The license file, which Teleport Enterprise needs.
@@ -61,7 +61,7 @@ pub struct Program<'p> {
 
 /// Result of a rehearsal. Field names are stable: scripts read them.
 #[derive(Clone, Debug, Serialize)]
-pub struct Rehearsal {
+pub(crate) struct Rehearsal {
     /// Pipeline name.
     pub pipeline: String,
     /// Whether an auth server started on the scratch copy, and ran the same cluster as the destination holds.
@@ -84,7 +84,7 @@ pub struct Rehearsal {
 /// # Errors
 /// Config, if `teleport` cannot be started, or if another `drill` of this pipeline runs. Transient, if told to stop.
 /// Otherwise the error of the destination.
-pub async fn drill(
+pub(crate) async fn drill(
     config: &Config,
     pipeline: &Pipeline,
     program: Program<'_>,

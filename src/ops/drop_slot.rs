@@ -19,7 +19,7 @@ use crate::ops::unchosen_readers;
 /// # Errors
 /// Config, in four cases: a pipeline has no slot, a process of this machine runs the pipeline, another pipeline uses
 /// the same slot, or there are several slots and `named` is false.
-pub async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Dropped>> {
+pub(crate) async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Dropped>> {
     let slots: BTreeSet<&str> = config.pipelines.iter().map(|pipeline| pipeline.reader.as_str()).collect();
     if slots.len() > 1 && !named {
         let names: Vec<_> = config.pipelines.iter().map(|pipeline| pipeline.name.as_str()).collect();

@@ -9,13 +9,12 @@ use std::io;
 use driftless_core::error::{Error, Result};
 use driftless_journal::{Cursor, Folder};
 
-use crate::config::{Config, Pipeline};
+use crate::config::Config;
 use crate::ops::local::Local;
-use crate::ops::owner::{self, Ownership};
-use crate::ops::promote::Source;
+use crate::ops::owner::{self};
 use crate::ops::promote::seal::{drop_slot, release};
 use crate::ops::route::Route;
-use crate::ops::{past, replaced, shared, status, unchosen_readers};
+use crate::ops::{past, replaced, shared, status};
 
 /// A folder below `state_dir`: that of a pipeline to remove, or of its reader.
 struct LocalFolder<'c> {
@@ -34,7 +33,7 @@ struct LocalFolder<'c> {
 ///
 /// # Errors
 /// Config, while a process runs one of the pipelines.
-pub async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
+pub(crate) async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
     let (mut routes, mut owned, mut folders) = (Vec::new(), Vec::new(), BTreeMap::new());
     let runs = |name| Error::config(format!("cannot forget {name}: a process runs this pipeline; stop it first"));
     for pipeline in &config.pipelines {

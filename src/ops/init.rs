@@ -14,7 +14,7 @@ use crate::config;
 ///
 /// # Errors
 /// Those of [`configuration`]. Config, if the file exists.
-pub fn init(request: &Request<'_>, may_enable_streams: impl FnOnce() -> Result<bool>) -> Result<Written> {
+pub(crate) fn init(request: &Request<'_>, may_enable_streams: impl FnOnce() -> Result<bool>) -> Result<Written> {
     let written = configuration(request, may_enable_streams)?;
     config::parse("the new configuration", &written.text, &Process)?;
     if let Some(file) = request.output {

@@ -25,7 +25,7 @@ use crate::ops::shared::{Log, unread};
 const FILL: usize = 256 << 10;
 
 /// The contents of a journal.
-pub struct Listing {
+pub(crate) struct Listing {
     /// The journal's name.
     pub name: String,
     /// The pipelines that follow the journal. Empty if no configured pipeline does.
@@ -43,7 +43,7 @@ pub struct Listing {
 impl Listing {
     /// Returns the readers that belong to no pipeline any more. The readers of a pipeline are named `<pipeline>`,
     /// `<pipeline>-replay` and `<pipeline>-restore`.
-    pub fn orphaned_readers(&self) -> impl Iterator<Item = &Cursor> {
+    pub(crate) fn orphaned_readers(&self) -> impl Iterator<Item = &Cursor> {
         let follows = |name: &str| {
             let mut rest = self.pipelines.iter().filter_map(|pipeline| name.strip_prefix(pipeline.as_str()));
             rest.any(|rest| matches!(rest, "" | "-replay" | "-restore"))
@@ -54,7 +54,7 @@ impl Listing {
 
 /// Result of checking a journal.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Checked {
+pub(crate) struct Checked {
     /// The journal's name.
     pub name: String,
     /// Whether nothing is damaged or missing.
@@ -78,7 +78,7 @@ pub struct Checked {
 
 /// A time or a position in a journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Bound {
+pub(crate) enum Bound {
     /// A commit time.
     Time(Micros),
     /// A partition and a position in it. The partition may be `None` if the journal has only one.
@@ -134,7 +134,7 @@ impl std::str::FromStr for Bound {
 
 /// The range of a journal to show.
 #[derive(Clone, Debug, Default)]
-pub struct Range {
+pub(crate) struct Range {
     /// Where to start: at this time, or after this position.
     pub from: Option<Bound>,
     /// Where to end: this time or position is still included.
@@ -142,7 +142,7 @@ pub struct Range {
 }
 
 /// An entry that `journal show` prints.
-pub enum Entry<'a> {
+pub(crate) enum Entry<'a> {
     /// A change, or an item of a snapshot.
     Change(Change<'a>),
     /// An event in the journal that is not a change, such as a gap or the start of a snapshot.
@@ -150,7 +150,7 @@ pub enum Entry<'a> {
 }
 
 /// A change to show. Key and body are secret.
-pub struct Change<'a> {
+pub(crate) struct Change<'a> {
     /// The partition of the change.
     pub partition: &'a PartitionId,
     /// The position right after the change; `None` for an item of a snapshot.
@@ -176,7 +176,7 @@ pub struct Change<'a> {
 ///
 /// # Errors
 /// Config, if no pipeline has a journal, or if a named pipeline has none.
-pub fn journals(config: &Config, named: bool) -> Result<Vec<Log>> {
+pub(crate) fn journals(config: &Config, named: bool) -> Result<Vec<Log>> {
     let any = config.pipelines.iter().any(|pipeline| pipeline.is_journaled());
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
@@ -193,7 +193,7 @@ pub fn journals(config: &Config, named: bool) -> Result<Vec<Log>> {
 ///
 /// # Errors
 /// Config, if there is no journal.
-pub fn journals_and_unread(config: &Config) -> Result<Vec<Log>> {
+pub(crate) fn journals_and_unread(config: &Config) -> Result<Vec<Log>> {
     let unread = unread(config);
     match journals(config, false) {
         Ok(found) => Ok(found.into_iter().chain(unread).collect()),
@@ -204,7 +204,7 @@ pub fn journals_and_unread(config: &Config) -> Result<Vec<Log>> {
 
 /// Warns of journals that no pipeline reads any more. They hold all secrets of the cluster until an operator deletes
 /// them.
-pub async fn warn_of_unread(config: &Config) {
+pub(crate) async fn warn_of_unread(config: &Config) {
     for log in unread(config) {
         let local = Local::new(&config.state_dir, &log.name);
         // If a process answers, another configuration with the same `state_dir` uses this journal.
@@ -215,7 +215,7 @@ pub async fn warn_of_unread(config: &Config) {
 }
 
 /// Returns a sentence that tells the operator what to do about a journal that no pipeline reads.
-pub fn advice(folder: &str) -> String {
+pub(crate) fn advice(folder: &str) -> String {
     format!(
         "no pipeline of this configuration reads the journal {folder}, and it holds secrets such as private keys of \
          certificate authorities; if no other configuration uses it, and no replica lacks its changes, delete it: \
@@ -228,7 +228,7 @@ pub fn advice(folder: &str) -> String {
 ///
 /// # Errors
 /// Config, if the folder cannot be read.
-pub fn ls(log: &Log) -> Result<Listing> {
+pub(crate) fn ls(log: &Log) -> Result<Listing> {
     let segments = segments(&log.disk)?;
     let kept = |cursor: &Cursor| segments.iter().filter(|s| s.last >= cursor.sequence).map(|s| s.bytes).sum();
     let readers = Cursor::all(&*log.disk)?.into_iter().map(|cursor| (kept(&cursor), cursor));
@@ -246,7 +246,7 @@ pub fn ls(log: &Log) -> Result<Listing> {
 ///
 /// # Errors
 /// Config, if the folder cannot be read or a key is missing. Damage is no error.
-pub fn verify(log: &Log) -> Result<Checked> {
+pub(crate) fn verify(log: &Log) -> Result<Checked> {
     let begun = Instant::now();
     let segments = segments(&log.disk)?.len() as u64;
     let found = verify_beside(&log.disk, &log.keys)?;
@@ -269,7 +269,7 @@ pub fn verify(log: &Log) -> Result<Checked> {
 /// # Errors
 /// PositionLost if the journal does not hold the starting position; Corrupt if it is damaged; Config if a key is
 /// missing, or if a position names no partition and the journal has several.
-pub fn show(log: &Log, range: &Range, take: &mut dyn FnMut(Entry<'_>) -> Result<bool>) -> Result<()> {
+pub(crate) fn show(log: &Log, range: &Range, take: &mut dyn FnMut(Entry<'_>) -> Result<bool>) -> Result<()> {
     let (disk, keys) = (&log.disk, &log.keys);
     let through = Reader::settled(&**disk);
     let resolve = |bound: &Option<Bound>| bound.as_ref().map(|bound| bound.resolve(disk, keys)).transpose();
@@ -395,7 +395,7 @@ impl Window {
 
 /// Returns the fields of a note for printing: type name, time (0 if none), snapshot number, reason for a gap, and
 /// positions.
-pub fn note_parts(note: &Note) -> (&'static str, Micros, Option<u64>, &str, &Checkpoint) {
+pub(crate) fn note_parts(note: &Note) -> (&'static str, Micros, Option<u64>, &str, &Checkpoint) {
     match note {
         Note::Gap { at, why, lost } => ("gap", *at, None, why, lost),
         Note::Forgot(places) => ("forgot", 0, None, "", places),

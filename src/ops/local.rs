@@ -30,11 +30,11 @@ const CURSOR: &str = "cursor";
 
 /// The directory of one pipeline.
 #[derive(Clone, Debug)]
-pub struct Local(PathBuf);
+pub(crate) struct Local(PathBuf);
 
 impl Local {
     /// Returns the directory of a pipeline. Does not create it.
-    pub fn new(state_dir: &Path, pipeline: &str) -> Self {
+    pub(crate) fn new(state_dir: &Path, pipeline: &str) -> Self {
         Self(state_dir.join(pipeline))
     }
 
@@ -42,7 +42,7 @@ impl Local {
     ///
     /// # Errors
     /// Config, with the name of the link.
-    pub fn refuse_links(&self) -> Result<()> {
+    pub(crate) fn refuse_links(&self) -> Result<()> {
         let entries = std::fs::read_dir(&self.0).into_iter().flatten().flatten().map(|entry| entry.path());
         let Some(link) = std::iter::once(self.0.clone()).chain(entries).find(|path| path.is_symlink()) else {
             return Ok(());
@@ -58,7 +58,7 @@ impl Local {
     ///
     /// # Errors
     /// Config, with the name of the directory.
-    pub fn make(&self) -> Result<()> {
+    pub(crate) fn make(&self) -> Result<()> {
         self.refuse_links()?;
         let wrong = |error: std::io::Error| self.refused(error);
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0).map_err(wrong)?;
@@ -70,7 +70,7 @@ impl Local {
     ///
     /// # Errors
     /// Those of [`Local::make`].
-    pub fn may_make(&self) -> Result<()> {
+    pub(crate) fn may_make(&self) -> Result<()> {
         // Make the path absolute: the last ancestor of a relative path is empty, and no such folder exists.
         let dir = std::path::absolute(&self.0).map_err(|error| self.refused(error))?;
         let there = dir.ancestors().find(|ancestor| ancestor.symlink_metadata().is_ok()).unwrap_or(&dir);
@@ -95,7 +95,7 @@ impl Local {
     }
 
     /// Returns what the operator can do if another process has locked this directory. The text includes the path.
-    pub fn lock_advice(&self) -> String {
+    pub(crate) fn lock_advice(&self) -> String {
         let dir = std::path::absolute(&self.0).unwrap_or_else(|_| self.0.clone());
         format!(
             "it uses {}; stop that process, or set another `name` or `state_dir` if it runs another configuration",
@@ -104,17 +104,17 @@ impl Local {
     }
 
     /// Returns the path of the pipeline's file `name`.
-    pub fn file(&self, name: &str) -> PathBuf {
+    pub(crate) fn file(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 
     /// Returns the path of the directory.
-    pub fn dir(&self) -> &Path {
+    pub(crate) fn dir(&self) -> &Path {
         &self.0
     }
 
     /// Returns the contents of the pipeline's file `name`, if it can be read.
-    pub fn read(&self, name: &str) -> Option<String> {
+    pub(crate) fn read(&self, name: &str) -> Option<String> {
         let mut text = String::new();
         no_follow().open(self.file(name)).ok()?.read_to_string(&mut text).ok().map(|_| text)
     }
@@ -128,17 +128,17 @@ impl Local {
     }
 
     /// Saves the error that ended the pipeline's process. When a process starts, it saves an empty text.
-    pub fn save_end_reason(&self, why: &str) {
+    pub(crate) fn save_end_reason(&self, why: &str) {
         self.write(ENDED, why);
     }
 
     /// Returns the text that [`Local::save_end_reason`] saved last, unless it is empty.
-    pub fn end_reason(&self) -> Option<String> {
+    pub(crate) fn end_reason(&self) -> Option<String> {
         self.read(ENDED).filter(|why| !why.is_empty())
     }
 
     /// Saves a sentence about the differences that a comparison of `sides` found. `None` removes the saved sentence.
-    pub fn save_differences(&self, sides: &str, found: Option<&str>) {
+    pub(crate) fn save_differences(&self, sides: &str, found: Option<&str>) {
         match found {
             Some(found) => self.write(&differed(sides), found),
             None => drop(std::fs::remove_file(self.file(&differed(sides)))),
@@ -146,44 +146,44 @@ impl Local {
     }
 
     /// Returns the sentence that [`Local::save_differences`] saved last.
-    pub fn differences(&self, sides: &str) -> Option<String> {
+    pub(crate) fn differences(&self, sides: &str) -> Option<String> {
         self.read(&differed(sides))
     }
 
     /// Saves the time up to which the copy is complete.
-    pub fn save_complete(&self, at: Micros) {
+    pub(crate) fn save_complete(&self, at: Micros) {
         self.write(COMPLETE, &at.to_string());
     }
 
     /// Returns the time that [`Local::save_complete`] saved last.
-    pub fn complete(&self) -> Option<Micros> {
+    pub(crate) fn complete(&self) -> Option<Micros> {
         self.read(COMPLETE)?.parse().ok()
     }
 
     /// Removes the time that [`Local::save_complete`] saved. Call it when the copy starts over.
-    pub fn forget_complete(&self) {
+    pub(crate) fn forget_complete(&self) {
         // If this fails, the next call of `save_complete` replaces the old time.
         drop(std::fs::remove_file(self.file(COMPLETE)));
     }
 
     /// Saves the name of the last object that a listing has processed. A finished listing saves an empty text.
-    pub fn save_cursor(&self, name: &str) {
+    pub(crate) fn save_cursor(&self, name: &str) {
         self.write(CURSOR, name);
     }
 
     /// Returns the name that [`Local::save_cursor`] saved last.
-    pub fn cursor(&self) -> String {
+    pub(crate) fn cursor(&self) -> String {
         self.read(CURSOR).unwrap_or_default()
     }
 
     /// Saves the names of both sides once driftless has connected to them; see
     /// [`crate::ops::route::Route::sides`].
-    pub fn save_sides(&self, sides: &str) {
+    pub(crate) fn save_sides(&self, sides: &str) {
         self.write(SIDES, sides);
     }
 
     /// Returns the text that [`Local::save_sides`] saved last. Empty if there is none.
-    pub fn sides(&self) -> String {
+    pub(crate) fn sides(&self) -> String {
         self.read(SIDES).unwrap_or_default()
     }
 
@@ -192,7 +192,7 @@ impl Local {
     ///
     /// # Errors
     /// `WouldBlock`, while a process writes the journal.
-    pub fn lock_journal(&self) -> std::result::Result<Option<File>, TryLockError> {
+    pub(crate) fn lock_journal(&self) -> std::result::Result<Option<File>, TryLockError> {
         let Ok(lock) = no_follow().open(self.file("journal/lock")) else { return Ok(None) };
         match lock.try_lock() {
             Err(TryLockError::WouldBlock) => Err(TryLockError::WouldBlock),
@@ -204,7 +204,7 @@ impl Local {
     ///
     /// # Errors
     /// Config, with the name of the file.
-    pub fn open(&self, name: &str) -> Result<std::fs::File> {
+    pub(crate) fn open(&self, name: &str) -> Result<std::fs::File> {
         let path = self.file(name);
         no_follow()
             .write(true)

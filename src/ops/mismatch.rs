@@ -17,7 +17,7 @@ const LOAD_SCHEMA: &str = "driftless does not copy these; to have them, load the
                            `pg_dump --schema-only --no-owner SOURCE | psql DESTINATION`";
 
 /// Returns the warnings for a copy from `source` to `sink`. Each comes with the side that it is about: `src` or `dst`.
-pub fn warnings(source: &Facts, sink: &Facts) -> Vec<(&'static str, Finding)> {
+pub(crate) fn warnings(source: &Facts, sink: &Facts) -> Vec<(&'static str, Finding)> {
     let of_sink = [clock(sink), encodings(source, sink), missing_objects(source, sink), expiries(source, sink)];
     let of_sink = of_sink.into_iter().flatten().map(|finding| ("dst", finding));
     clock(source).map(|finding| ("src", finding)).into_iter().chain(of_sink).collect()

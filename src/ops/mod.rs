@@ -1,47 +1,45 @@
 //! One command per file. Commands return values and print nothing; `cli` prints the values.
 
-pub mod capture;
-pub mod check;
-pub mod control;
-pub mod copy;
-pub mod cost;
+pub(crate) mod capture;
+pub(crate) mod check;
+pub(crate) mod control;
+pub(crate) mod copy;
+pub(crate) mod cost;
 #[cfg(feature = "sqlite")]
-pub mod demo;
+pub(crate) mod demo;
 #[cfg(feature = "sqlite")]
-pub mod drill;
-pub mod drop_slot;
-pub mod failover;
-pub mod forget;
+pub(crate) mod drill;
+pub(crate) mod drop_slot;
+pub(crate) mod failover;
+pub(crate) mod forget;
 mod group;
-pub mod init;
-pub mod job;
-pub mod journal;
-pub mod local;
+pub(crate) mod init;
+pub(crate) mod job;
+pub(crate) mod journal;
+pub(crate) mod local;
 mod mismatch;
-pub mod objects;
+pub(crate) mod objects;
 mod opposite;
-pub mod outcome;
-pub mod owner;
+pub(crate) mod outcome;
+pub(crate) mod owner;
 mod pair;
 mod past;
-pub mod promote;
-pub mod reasons;
+pub(crate) mod promote;
+pub(crate) mod reasons;
 mod remote_head;
 mod replaced;
-pub mod replay;
-pub mod restore;
-pub mod reverse;
-pub mod route;
-pub mod run;
-pub mod serve;
-pub mod shared;
-pub mod status;
-pub mod verify;
-pub mod view;
+pub(crate) mod replay;
+pub(crate) mod restore;
+pub(crate) mod reverse;
+pub(crate) mod route;
+pub(crate) mod run;
+pub(crate) mod serve;
+pub(crate) mod shared;
+pub(crate) mod status;
+pub(crate) mod verify;
+pub(crate) mod view;
 mod work;
 
-use driftless_core::model::Micros;
-use driftless_engine::clock::{Clock as _, RealClock};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline};

@@ -12,7 +12,7 @@ use crate::ops::route::Route;
 ///
 /// # Errors
 /// Config, with the name of that pipeline.
-pub async fn refuse(route: &Route, place: &str) -> Result<()> {
+pub(crate) async fn refuse(route: &Route, place: &str) -> Result<()> {
     let Some(slot) = &route.source.slot else { return Ok(()) };
     match slot.inbound_pipeline(place).await? {
         None => Ok(()),
@@ -36,7 +36,7 @@ async fn identity_to_watch(route: &Route) -> Result<Option<String>> {
 
 /// Waits until the opposite pipeline runs, and returns an error that names it. Retries if a side does not answer. Never
 /// returns if this pipeline need not watch; see [`identity_to_watch`].
-pub async fn wait_for_opposite(route: &Route) -> Error {
+pub(crate) async fn wait_for_opposite(route: &Route) -> Error {
     let place = loop {
         match identity_to_watch(route).await {
             Ok(Some(place)) => break place,

@@ -80,7 +80,7 @@ pub struct CheckResult {
 
 /// What `check --print-iam` prints for one side.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Policy {
+pub(crate) struct Policy {
     /// Pipeline name.
     pub name: String,
     /// Who needs the policy. `src` or `dst` means that driftless needs it to access that side. `auth_servers` means
@@ -92,7 +92,7 @@ pub struct Policy {
 
 /// Result of `drop-slot`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Dropped {
+pub(crate) struct Dropped {
     /// Pipeline name.
     pub name: String,
     /// What was done, in one sentence.
@@ -107,7 +107,7 @@ pub struct Dropped {
 
 /// Result of `replay`. With `--dry-run`, what the replay would do.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Replayed {
+pub(crate) struct Replayed {
     /// The pipeline whose source was replayed.
     pub name: String,
     /// Position at which the replay starts, per partition.
@@ -124,7 +124,7 @@ pub struct Replayed {
 
 /// The changes that a replay would write to one table or class of items.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct PlannedChanges {
+pub(crate) struct PlannedChanges {
     /// The name of the table, or of the class of Teleport items. For keys without a class, the first part of the key.
     pub what: String,
     /// Number of writes of whole rows.
@@ -139,7 +139,7 @@ pub struct PlannedChanges {
 
 /// The last line of `restore --json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Restored {
+pub(crate) struct Restored {
     /// The pipeline whose source was restored.
     pub name: String,
     /// The time or position that the user asked for.

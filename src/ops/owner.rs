@@ -19,7 +19,7 @@ use crate::ops::local::{Local, unusable};
 
 /// The right to act as the owner of a pipeline. It ends when this value is dropped.
 #[derive(Debug)]
-pub struct Ownership {
+pub(crate) struct Ownership {
     owner: Owner,
     /// Holds the lock. Dropping the file releases it.
     _lock: File,
@@ -27,7 +27,7 @@ pub struct Ownership {
 
 impl Ownership {
     /// Returns the owner's id.
-    pub fn owner(&self) -> &Owner {
+    pub(crate) fn owner(&self) -> &Owner {
         &self.owner
     }
 }
@@ -37,7 +37,7 @@ impl Ownership {
 ///
 /// # Errors
 /// Config, if the directory cannot be used.
-pub fn acquire(local: &Local) -> Result<Option<Ownership>> {
+pub(crate) fn acquire(local: &Local) -> Result<Option<Ownership>> {
     local.make()?;
     let mut lock = local.open("owner")?;
     let path = local.file("owner");
@@ -66,7 +66,7 @@ pub fn acquire(local: &Local) -> Result<Option<Ownership>> {
 ///
 /// # Errors
 /// Those of [`acquire`].
-pub fn may_acquire(local: &Local) -> Result<()> {
+pub(crate) fn may_acquire(local: &Local) -> Result<()> {
     local.may_make()?;
     let path = local.file("owner");
     match rustix::fs::access(&path, Access::READ_OK | Access::WRITE_OK) {
@@ -88,7 +88,7 @@ fn parse(local: &Local, text: &str) -> Result<Uuid> {
 ///
 /// # Errors
 /// Config, if another process of this machine is the owner, or if the directory cannot be used.
-pub fn acquire_or_fail(local: &Local, attempt: &str) -> Result<Ownership> {
+pub(crate) fn acquire_or_fail(local: &Local, attempt: &str) -> Result<Ownership> {
     let why = || format!("another process of this machine runs a pipeline of this name; {}", local.lock_advice());
     acquire(local)?.ok_or_else(|| Error::config(why()).during(attempt))
 }
@@ -112,7 +112,7 @@ pub(super) fn claims(pipeline: &PipelineId, record: &PipelineRecord, owner: &Own
 
 /// Returns the current or last owner of the directory `local`. Claims nothing. Returns `None` if there never was an
 /// owner.
-pub fn peek(local: &Local) -> Option<Owner> {
+pub(crate) fn peek(local: &Local) -> Option<Owner> {
     let text = local.read("owner")?;
     text.trim().parse().ok().map(named)
 }

@@ -13,7 +13,7 @@ const AGAIN: Duration = Duration::from_secs(3600);
 
 /// Compares both sides and returns warnings, each with the side that it is about. Returns no warnings if a side does
 /// not answer.
-pub async fn warnings(route: &Route) -> Vec<(&'static str, Finding)> {
+pub(crate) async fn warnings(route: &Route) -> Vec<(&'static str, Finding)> {
     let Ok(found) = tokio::time::timeout(route.timing.limits.facts, compared(route)).await else { return Vec::new() };
     found.inspect_err(|error| tracing::debug!(%error, "cannot compare the two sides")).unwrap_or_default()
 }
@@ -25,7 +25,7 @@ async fn compared(route: &Route) -> Result<Vec<(&'static str, Finding)>> {
 }
 
 /// Logs the warnings that are not in `logged` yet. Returns all warnings that were logged so far.
-pub async fn warn(route: &Route, mut logged: Vec<Finding>) -> Vec<Finding> {
+pub(crate) async fn warn(route: &Route, mut logged: Vec<Finding>) -> Vec<Finding> {
     for (side, finding) in warnings(route).await {
         if !logged.contains(&finding) {
             tracing::warn!(pipeline = %route.id, side, "{}: {}", finding.what, finding.advice);
@@ -36,7 +36,7 @@ pub async fn warn(route: &Route, mut logged: Vec<Finding>) -> Vec<Finding> {
 }
 
 /// Runs `pipeline`, and logs the results of [`warnings`] until it ends.
-pub async fn with_warnings<T>(route: &Route, pipeline: impl Future<Output = T>) -> T {
+pub(crate) async fn with_warnings<T>(route: &Route, pipeline: impl Future<Output = T>) -> T {
     let watch = async {
         route.warn_of_unseen().await;
         let mut logged = Vec::new();

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Checkpoint, PartitionId, Position};
+use driftless_core::model::{Checkpoint, Position};
 use driftless_core::source::Source;
 use driftless_core::telemetry::waits::waiting;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::ops::control::{self, Request};

@@ -22,10 +22,10 @@ use serde_json::json;
 use crate::ops::local::Local;
 
 /// The name of the file, in the pipeline's directory for local state.
-pub const FILE: &str = "replaced.jsonl";
+pub(crate) const FILE: &str = "replaced.jsonl";
 
 /// Appends replaced items to a file that only its user may read.
-pub struct Replaced {
+pub(crate) struct Replaced {
     local: Local,
     bodies: Arc<dyn Bodies>,
     file: Mutex<Option<File>>,
@@ -33,7 +33,7 @@ pub struct Replaced {
 
 impl Replaced {
     /// Returns a writer that creates its file when the first item arrives. `bodies` decodes the destination's items.
-    pub fn new(local: &Local, bodies: Arc<dyn Bodies>) -> Self {
+    pub(crate) fn new(local: &Local, bodies: Arc<dyn Bodies>) -> Self {
         Self { local: local.clone(), bodies, file: Mutex::default() }
     }
 }

@@ -23,7 +23,7 @@ use crate::ops::view::positions;
 
 /// What to replay.
 #[derive(Clone, Debug)]
-pub struct ReplayOptions {
+pub(crate) struct ReplayOptions {
     /// Where to start: after everything that was committed up to a time, or after a position.
     pub from: Bound,
     /// Where to end; if missing, at the current end of the journal.
@@ -48,7 +48,7 @@ impl ReplayOptions {
 /// # Errors
 /// Config, if the range cannot be replayed, or if the destination is refused. Corrupt, if the journal is damaged,
 /// or if a change does not find its row. PositionLost, if the journal has a gap.
-pub async fn replay(
+pub(crate) async fn replay(
     config: &Config,
     pipeline: &Pipeline,
     options: &ReplayOptions,
@@ -72,7 +72,7 @@ pub async fn replay(
 ///
 /// # Errors
 /// Those of [`replay`].
-pub async fn dry_run(
+pub(crate) async fn dry_run(
     config: &Config,
     pipeline: &Pipeline,
     options: &ReplayOptions,

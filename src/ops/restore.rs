@@ -25,7 +25,7 @@ use crate::ops::view::positions;
 /// # Errors
 /// Config, if that state cannot be restored, or if the destination is not empty. Corrupt, if the journal is damaged.
 /// PositionLost, if the journal has a gap.
-pub async fn restore(
+pub(crate) async fn restore(
     config: &Config,
     pipeline: &Pipeline,
     at: &Bound,

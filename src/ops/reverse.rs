@@ -27,7 +27,7 @@ const OF_SOURCE: [&str; 1] = ["tables"];
 ///
 /// # Errors
 /// Config, if the file is invalid, if it lacks a pipeline of `names`, or if a pipeline cannot be reversed.
-pub fn reverse(file: &Path, names: &[String]) -> Result<String> {
+pub(crate) fn reverse(file: &Path, names: &[String]) -> Result<String> {
     let shown = file.display().to_string();
     let text = read_text(file).map_err(|why| Error::config(format!("cannot read configuration {shown}: {why}")))?;
     let config = config::parse(&shown, &text, &Process)?;

@@ -25,10 +25,10 @@ use crate::ops::opposite;
 use crate::registry::{codec, converter, events};
 
 /// A source of changes, and a store with the current rows of the same tables or keys. Both are unfiltered.
-pub type Followed = (Arc<dyn Source>, Arc<dyn Store>);
+pub(crate) type Followed = (Arc<dyn Source>, Arc<dyn Store>);
 
 /// Everything that a command needs to know about one pipeline.
-pub struct Route {
+pub(crate) struct Route {
     /// Pipeline name.
     pub id: PipelineId,
     /// The pipeline's configuration.
@@ -68,7 +68,7 @@ impl Route {
     ///
     /// # Errors
     /// Config, with the pipeline's name and side.
-    pub fn open(config: &Config, pipeline: &Pipeline) -> Result<Self> {
+    pub(crate) fn open(config: &Config, pipeline: &Pipeline) -> Result<Self> {
         Self::open_through(config, pipeline, false, &mut |(source, _)| Ok(source))
     }
 
@@ -77,7 +77,7 @@ impl Route {
     ///
     /// # Errors
     /// Those of [`Route::open`] and of `through`.
-    pub fn open_through(
+    pub(crate) fn open_through(
         config: &Config,
         pipeline: &Pipeline,
         is_lost: bool,
@@ -110,7 +110,7 @@ impl Route {
     ///
     /// # Errors
     /// Those of [`Route::open`]. Config, if audit events would have to be converted for another backend.
-    pub fn between(config: &Config, pipeline: &Pipeline, source: SourceEndpoint) -> Result<Self> {
+    pub(crate) fn between(config: &Config, pipeline: &Pipeline, source: SourceEndpoint) -> Result<Self> {
         if conversion(pipeline)?.is_some() {
             return Err(Error::config(format!(
                 "cannot restore or replay {}: these commands cannot convert audit events for another backend; use a \
@@ -187,18 +187,18 @@ impl Route {
     }
 
     /// Whether the pipeline copies the state of a Teleport cluster.
-    pub fn is_cluster(&self) -> bool {
+    pub(crate) fn is_cluster(&self) -> bool {
         self.pipeline.dst.layout() == Layout::Cluster
     }
 
     /// Returns what becomes of rows that only the destination has.
-    pub fn mode(&self) -> Mode {
+    pub(crate) fn mode(&self) -> Mode {
         if self.pipeline.is_audit() { Mode::Append } else { Mode::Mirror }
     }
 
     /// Calls `announce` with the session id of each `session.upload` event in the tail, before the engine gets the
     /// event. After a restart, it may announce an event again. Does nothing unless the pipeline copies audit events.
-    pub fn announce_to(&mut self, announce: Arc<dyn Fn(&str) + Send + Sync>) {
+    pub(crate) fn announce_to(&mut self, announce: Arc<dyn Fn(&str) + Send + Sync>) {
         if let Some(edge) = &self.audit {
             edge.announce_to(announce);
         }
@@ -206,7 +206,7 @@ impl Route {
 
     /// Returns the guard that keeps the pipeline from writing over a live cluster. Returns `None` if the user lets
     /// driftless write over one.
-    pub fn guard(&self) -> Option<ClusterGuard> {
+    pub(crate) fn guard(&self) -> Option<ClusterGuard> {
         // No cluster can run on a topic.
         if self.overwrites || self.sink.topic.is_some() {
             return None;
@@ -229,7 +229,7 @@ impl Route {
     }
 
     /// Returns a text that names both sides by backend and place, in one line each.
-    pub fn sides(&self) -> String {
+    pub(crate) fn sides(&self) -> String {
         format!("{}\n{}\n", self.source.place, self.sink.place)
     }
 
@@ -238,7 +238,7 @@ impl Route {
     ///
     /// # Errors
     /// Config, with the sides that the state folder records.
-    pub fn refuse_other_sides(&self) -> Result<()> {
+    pub(crate) fn refuse_other_sides(&self) -> Result<()> {
         let (known, ours) = (self.local.sides(), self.sides());
         if known.is_empty() || known == ours {
             return Ok(());
@@ -260,7 +260,7 @@ impl Route {
     /// # Errors
     /// Config, if both sides are the same database, or replicas of one global table. Otherwise the error of the side
     /// that did not answer.
-    pub async fn connect(&mut self) -> Result<()> {
+    pub(crate) async fn connect(&mut self) -> Result<()> {
         if let Some(database) = &self.sink.database
             && !database.exists().await?
         {
@@ -305,14 +305,14 @@ impl Route {
     ///
     /// # Errors
     /// When a side does not answer.
-    pub async fn unseen(&self, count: bool) -> Result<Vec<Unseen>> {
+    pub(crate) async fn unseen(&self, count: bool) -> Result<Vec<Unseen>> {
         let mut all = self.source.inspector.unseen(count).await?;
         all.extend(self.sink.inspector.unseen(count).await?);
         Ok(all)
     }
 
     /// Logs which data the copy will lack, if both sides answer.
-    pub async fn warn_of_unseen(&self) {
+    pub(crate) async fn warn_of_unseen(&self) {
         for unseen in self.unseen(false).await.unwrap_or_default() {
             tracing::warn!(pipeline = %self.id, fix = unseen.advice, "{}", unseen.what);
         }
@@ -323,7 +323,7 @@ impl Route {
     ///
     /// # Errors
     /// When the destination does not answer.
-    pub async fn keep_lanes(&mut self) -> Result<()> {
+    pub(crate) async fn keep_lanes(&mut self) -> Result<()> {
         if self.pipeline.lanes == Lanes::Auto
             && let Some(record) = self.sink.sink.inspect(&self.id).await?
         {

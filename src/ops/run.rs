@@ -16,7 +16,6 @@ use driftless_engine::pipeline::{Pipeline, RepairRequest};
 use driftless_engine::reason::Reason;
 use driftless_engine::status::{Phase, StatusHandle};
 use driftless_journal::relay::{Ack, Relay};
-use futures_util::future::join_all;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -48,7 +47,7 @@ pub(super) const REPAIR_STOPPED: &str =
     "cannot repair the replica: the pipeline stopped before the repair was done; try again";
 
 /// Opened pipelines, ready to run.
-pub struct Pipelines {
+pub(crate) struct Pipelines {
     config: Arc<Config>,
     jobs: Vec<OpenJob>,
     /// The readers of journaled sources, by name.
@@ -91,7 +90,7 @@ impl Pipelines {
     ///
     /// # Errors
     /// Config, for the first pipeline that cannot be opened.
-    pub fn open(config: &Arc<Config>, lost: &[&str]) -> Result<Self> {
+    pub(crate) fn open(config: &Arc<Config>, lost: &[&str]) -> Result<Self> {
         let mut all = Self { config: Arc::clone(config), jobs: Vec::new(), readers: BTreeMap::new() };
         for Job { kind, status, .. } in Job::all(config) {
             let (sides, lag_budget) = match kind {
@@ -150,12 +149,12 @@ impl Pipelines {
     }
 
     /// Returns the status of each pipeline, with its `lag_budget`.
-    pub fn statuses(&self) -> Vec<(StatusHandle, Duration)> {
+    pub(crate) fn statuses(&self) -> Vec<(StatusHandle, Duration)> {
         self.jobs.iter().map(|job| (job.status.clone(), job.lag_budget)).collect()
     }
 
     /// Returns the names of the source and the destination of each pipeline.
-    pub fn sides(&self) -> Vec<[String; 2]> {
+    pub(crate) fn sides(&self) -> Vec<[String; 2]> {
         let sides = |job: &OpenJob| match &job.sides {
             Sides::Rows(route) => [route.source.place.clone(), route.sink.place.clone()],
             Sides::Objects(route, _) => route.sides(),
@@ -168,7 +167,7 @@ impl Pipelines {
     ///
     /// # Errors
     /// The first error that ended a pipeline. It is returned once all pipelines have ended.
-    pub async fn run(self, stop: CancellationToken) -> Result<()> {
+    pub(crate) async fn run(self, stop: CancellationToken) -> Result<()> {
         // Objects stop last, so that they get the recordings that the last audit events announce.
         let stop_objects = if self.config.pipelines.is_empty() { stop.clone() } else { CancellationToken::new() };
         // `rows` has the name of the reader of each task that copies rows.

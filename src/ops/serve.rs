@@ -27,7 +27,7 @@ const GRACE: Duration = Duration::from_millis(250);
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Answers the connections that `accept` returns, until `stop` is cancelled.
-pub async fn serve<F, S, A>(accept: impl Fn() -> F, router: Router, stop: &CancellationToken)
+pub(crate) async fn serve<F, S, A>(accept: impl Fn() -> F, router: Router, stop: &CancellationToken)
 where
     F: Future<Output = std::io::Result<(S, A)>>,
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,

@@ -20,22 +20,22 @@ use crate::ops::local::Local;
 use crate::ops::route::Followed;
 
 /// The name of the journal's folder, within the local state of a pipeline.
-pub const FOLDER: &str = "journal";
+pub(crate) const FOLDER: &str = "journal";
 
 /// Returns the folder of a pipeline's journal.
-pub fn folder(config: &Config, pipeline: &Pipeline) -> PathBuf {
+pub(crate) fn folder(config: &Config, pipeline: &Pipeline) -> PathBuf {
     config.state_dir.join(&pipeline.reader).join(FOLDER)
 }
 
 /// Returns the folders of a pipeline, of its reader, and of all pipelines that share this reader.
-pub fn folders(config: &Config, pipeline: &Pipeline) -> Vec<Local> {
+pub(crate) fn folders(config: &Config, pipeline: &Pipeline) -> Vec<Local> {
     let shares = if pipeline.is_journaled() { &pipeline.shares[..] } else { &[] };
     let names = shares.iter().map(String::as_str).chain([&pipeline.name, pipeline.reader.as_str()]);
     std::collections::BTreeSet::from_iter(names).into_iter().map(|name| Local::new(&config.state_dir, name)).collect()
 }
 
 /// Returns how many bytes a pipeline may use for changes. Pipelines and readers get equal shares of `memory`.
-pub fn memory_share(config: &Config) -> usize {
+pub(crate) fn memory_share(config: &Config) -> usize {
     let leads = |one: &&Pipeline| one.is_journaled() && one.shares.first().is_none_or(|first| *first == one.name);
     let shares = config.pipelines.len() + config.pipelines.iter().filter(leads).count();
     usize::try_from(config.memory / shares as u64).unwrap_or(usize::MAX)
@@ -46,7 +46,13 @@ pub fn memory_share(config: &Config) -> usize {
 ///
 /// # Errors
 /// Config if a key in `journal` is invalid.
-pub fn reader(config: &Config, pipeline: &Pipeline, name: &str, ack: Ack, source: Followed) -> Result<Arc<Relay>> {
+pub(crate) fn reader(
+    config: &Config,
+    pipeline: &Pipeline,
+    name: &str,
+    ack: Ack,
+    source: Followed,
+) -> Result<Arc<Relay>> {
     let (source, store) = source;
     let keys = keys(pipeline)?;
     let folder = folder(config, pipeline);
@@ -84,7 +90,7 @@ pub fn reader(config: &Config, pipeline: &Pipeline, name: &str, ack: Ack, source
 }
 
 /// A journal on the disk, opened for reading while another process may write it.
-pub struct Log {
+pub(crate) struct Log {
     /// The journal's name. It is that of its reader.
     pub name: String,
     /// The configured pipelines that read through the journal. May be empty.
@@ -102,7 +108,7 @@ impl Log {
     ///
     /// # Errors
     /// Config if the source is read without a journal, if the journal does not exist yet, or if a key is invalid.
-    pub fn of(config: &Config, pipeline: &Pipeline) -> Result<Self> {
+    pub(crate) fn of(config: &Config, pipeline: &Pipeline) -> Result<Self> {
         let name = pipeline.reader.as_str();
         let folder = folder(config, pipeline);
         if !pipeline.is_journaled() {
@@ -126,13 +132,13 @@ impl Log {
 ///
 /// # Errors
 /// Corrupt, if the end of the journal is damaged.
-pub fn captured(config: &Config, pipeline: &Pipeline) -> Result<Option<Checkpoint>> {
+pub(crate) fn captured(config: &Config, pipeline: &Pipeline) -> Result<Option<Checkpoint>> {
     let Ok(log) = Log::of(config, pipeline) else { return Ok(None) };
     end(&log.disk, &log.keys)
 }
 
 /// Returns the folder of a journal that is turned off, if it can be read and ends after `frontier`.
-pub fn turned_off_ahead(config: &Config, pipeline: &Pipeline, frontier: &Checkpoint) -> Option<PathBuf> {
+pub(crate) fn turned_off_ahead(config: &Config, pipeline: &Pipeline, frontier: &Checkpoint) -> Option<PathBuf> {
     let folder = folder(config, pipeline);
     if pipeline.is_journaled() || !holds_any(&folder) {
         return None;
@@ -152,7 +158,7 @@ fn end(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Option<Checkpoint>> {
 
 /// Returns the journals in `state_dir` that no pipeline reads. `config` must have all pipelines of the file, not only
 /// those chosen with `-p`.
-pub fn unread(config: &Config) -> Vec<Log> {
+pub(crate) fn unread(config: &Config) -> Vec<Log> {
     let read: Vec<String> = config.pipelines.iter().filter_map(|one| Some(Log::of(config, one).ok()?.name)).collect();
     let mut names: Vec<String> = std::fs::read_dir(&config.state_dir)
         .into_iter()
@@ -170,7 +176,7 @@ pub fn unread(config: &Config) -> Vec<Log> {
 }
 
 /// Checks the journal of a pipeline, or the settings of the journal that it will have. Returns the problems.
-pub fn findings(config: &Config, pipeline: &Pipeline) -> Vec<Finding> {
+pub(crate) fn findings(config: &Config, pipeline: &Pipeline) -> Vec<Finding> {
     if !pipeline.is_journaled() {
         return Vec::new();
     }

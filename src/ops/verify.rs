@@ -35,7 +35,7 @@ type Sample = (String, Vec<u8>, Difference);
 ///
 /// # Errors
 /// When a side cannot be read, or the copy could not be repaired.
-pub async fn verify(config: &Config, pipeline: &Pipeline, repair: bool, show: usize) -> Result<Verified> {
+pub(crate) async fn verify(config: &Config, pipeline: &Pipeline, repair: bool, show: usize) -> Result<Verified> {
     let begun = Instant::now();
     let repaired = if repair { Box::pin(repair_copy(config, pipeline)).await? } else { 0 };
     // Open a new route. Some sources know their head only from their open stream, and the repair has closed its stream.

@@ -148,14 +148,14 @@ impl From<&Status> for View {
 }
 
 /// Returns the positions of the source's open partitions as text.
-pub fn positions(checkpoint: &Checkpoint) -> String {
+pub(crate) fn positions(checkpoint: &Checkpoint) -> String {
     let tail = checkpoint.tail();
     let open = tail.iter().filter(|(_, at)| **at != Position::End);
     open.map(|(partition, at)| (partition.clone(), at.clone())).collect::<Checkpoint>().to_string()
 }
 
 /// Returns whether the copy of a pipeline is or was consistent, see [`was_consistent`].
-pub fn has_been_consistent(status: &Status) -> bool {
+pub(crate) fn has_been_consistent(status: &Status) -> bool {
     status.consistent || was_consistent(&status.frontier)
 }
 
@@ -168,14 +168,14 @@ pub(super) fn was_consistent(frontier: &Checkpoint) -> bool {
 
 /// The status of all pipelines of a process.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Views {
+pub(crate) struct Views {
     /// One entry for each pipeline, in the order of the configuration.
     pub pipelines: Vec<View>,
 }
 
 /// Returns the reason why an operator cannot rely on a pipeline yet, in one line, or `None` if the pipeline is ready.
 /// `budget` is the lag that the configuration allows.
-pub fn unready(status: &Status, budget: std::time::Duration) -> Option<String> {
+pub(crate) fn unready(status: &Status, budget: std::time::Duration) -> Option<String> {
     let why = match status.phase {
         Phase::Passive if status.reason == Some(Reason::AssignedElsewhere) => return None,
         Phase::Starting => "starting".to_owned(),
@@ -200,7 +200,7 @@ pub fn unready(status: &Status, budget: std::time::Duration) -> Option<String> {
 
 /// Returns why a pipeline is in its state: what it waits for, what its destination refuses, and what its source warns
 /// of.
-pub fn reasons(status: &Status) -> Reasons {
+pub(crate) fn reasons(status: &Status) -> Reasons {
     let waits = if status.refusal.is_some() || !status.silence.is_zero() { None } else { waits::long(&status.name) };
     // Under load, a topic is always a few seconds behind.
     let delay = Some(status.delay.as_secs()).filter(|seconds| *seconds >= 5 && status.silence.is_zero());
@@ -216,7 +216,7 @@ pub fn reasons(status: &Status) -> Reasons {
 }
 
 /// Whether the source is known to be silent. While the destination is away, no session asks the source.
-pub fn is_source_silent(status: &Status) -> bool {
+pub(crate) fn is_source_silent(status: &Status) -> bool {
     !status.silence.is_zero() && status.stall.is_zero()
 }
 

@@ -62,7 +62,7 @@ pub(crate) const HAS_ALL_BACKENDS: bool =
 ///
 /// # Errors
 /// Config if `layout` does not allow this pair of backends.
-pub fn converter(
+pub(crate) fn converter(
     from: &Registration,
     to: &Registration,
     layout: Layout,
@@ -84,7 +84,7 @@ pub fn converter(
 ///
 /// # Errors
 /// Those of the backend's [`Registration::codec`].
-pub fn codec(side: &dyn Settings) -> Result<Arc<dyn Codec>> {
+pub(crate) fn codec(side: &dyn Settings) -> Result<Arc<dyn Codec>> {
     (side.registration().codec)(&Largest::default())
 }
 
@@ -92,7 +92,7 @@ pub fn codec(side: &dyn Settings) -> Result<Arc<dyn Codec>> {
 ///
 /// # Errors
 /// Bug if the backend holds no audit events.
-pub fn events(side: &dyn Settings) -> Result<Arc<dyn Events>> {
+pub(crate) fn events(side: &dyn Settings) -> Result<Arc<dyn Events>> {
     let (backend, codec) = (side.backend(), side.registration().events);
     codec.ok_or_else(|| Error::bug(format!("cannot read audit events: {backend} holds none")))?()
 }

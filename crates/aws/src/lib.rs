@@ -9,6 +9,7 @@
 //! name different regions, `region` must be set.
 //!
 //! Of driftless, this crate uses only `driftless-core`.
+#![warn(unreachable_pub)]
 
 pub mod fault;
 

@@ -10,6 +10,7 @@
 //! | [`ledger`], [`control`] | who owns a pipeline, which commit comes next, and which side is live: the rules of all sinks |
 //! | [`conditional`], [`tail`], [`pages`], [`backoff`], [`tls`] | parts that several crates would otherwise repeat |
 //! | [`telemetry`], [`failpoint`] | logs and metrics; places at which a test can stop the program |
+#![warn(unreachable_pub)]
 
 pub mod backoff;
 pub mod conditional;

@@ -13,11 +13,11 @@ use parking_lot::Mutex;
 
 /// The address of a client's last request, without its path.
 #[derive(Clone, Debug, Default)]
-pub struct LastAddress(Arc<Mutex<Option<String>>>);
+pub(crate) struct LastAddress(Arc<Mutex<Option<String>>>);
 
 impl LastAddress {
     /// Returns the address, and the proxy if there is one; `None` before the first request.
-    pub fn name(&self) -> Option<String> {
+    pub(crate) fn name(&self) -> Option<String> {
         let url = self.0.lock().clone()?;
         Some(match proxy(&url, &Matcher::from_env()) {
             Some(proxy) => format!("{url} through the proxy {proxy}, which an environment variable sets"),

@@ -27,17 +27,17 @@ use crate::number::canonical;
 
 const VERSION: u8 = 1;
 /// LIMIT: nested levels of maps and lists. DynamoDB allows 32.
-pub const DEPTH: u32 = 40;
+pub(crate) const DEPTH: u32 = 40;
 
 /// The attributes of an item, by name.
-pub type Attributes = HashMap<String, AttributeValue>;
+pub(crate) type Attributes = HashMap<String, AttributeValue>;
 
 /// The attributes that DynamoDB itself writes into each item of a global table of version 2017. They are not copied,
 /// because they describe only the source's own replication.
 const OF_REPLICATION: [&str; 3] = ["aws:rep:deleting", "aws:rep:updateregion", "aws:rep:updatetime"];
 
 /// Encodes `attributes` and appends them to `out`. Leaves out the attributes in `leave` and in `OF_REPLICATION`.
-pub fn encode(attributes: &Attributes, leave: &[&str], out: &mut Vec<u8>) -> Result<()> {
+pub(crate) fn encode(attributes: &Attributes, leave: &[&str], out: &mut Vec<u8>) -> Result<()> {
     out.push(VERSION);
     let is_left = |name: &str| leave.contains(&name) || OF_REPLICATION.contains(&name);
     let kept = attributes.iter().filter(|(name, _)| !is_left(name));
@@ -45,7 +45,7 @@ pub fn encode(attributes: &Attributes, leave: &[&str], out: &mut Vec<u8>) -> Res
 }
 
 /// Decodes what [`encode`] wrote.
-pub fn decode(bytes: &[u8]) -> Result<Attributes> {
+pub(crate) fn decode(bytes: &[u8]) -> Result<Attributes> {
     let mut read = Decoder::begin(bytes)?;
     let attributes = read.map(0)?;
     if read.0.is_empty() { Ok(attributes) } else { Err(broken()) }
@@ -53,7 +53,7 @@ pub fn decode(bytes: &[u8]) -> Result<Attributes> {
 
 /// An attribute's value, as [`each`] passes it to its callback. Only texts, numbers, bytes and null are decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Simple<'a> {
+pub(crate) enum Simple<'a> {
     /// Text.
     S(&'a str),
     /// A number, as its canonical text.
@@ -67,7 +67,7 @@ pub enum Simple<'a> {
 }
 
 /// Calls `take` with the name and the value of each attribute in a body, in the order of names.
-pub fn each<'a>(bytes: &'a [u8], mut take: impl FnMut(&'a str, Simple<'a>)) -> Result<()> {
+pub(crate) fn each<'a>(bytes: &'a [u8], mut take: impl FnMut(&'a str, Simple<'a>)) -> Result<()> {
     let mut read = Decoder::begin(bytes)?;
     for _ in 0..read.number()? {
         take(read.text()?, read.simple(0)?);
@@ -248,7 +248,7 @@ impl<'a> Decoder<'a> {
 
 /// Returns how many bytes DynamoDB counts for an attribute and its name.
 /// <https://docs.aws.amazon.com/amazondynamodb/latest/developerguide/CapacityUnitCalculations.html>
-pub fn size(name: &str, value: &AttributeValue) -> usize {
+pub(crate) fn size(name: &str, value: &AttributeValue) -> usize {
     name.len() + size_of(value)
 }
 

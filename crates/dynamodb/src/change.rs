@@ -13,7 +13,7 @@ use crate::txn::incomplete;
 
 /// An update of one item: the attributes that it sets, and the conditions under which it applies.
 #[derive(Default)]
-pub struct Change {
+pub(crate) struct Change {
     key: Attributes,
     names: BTreeMap<String, String>,
     values: Attributes,
@@ -23,7 +23,7 @@ pub struct Change {
 
 impl Change {
     /// Begins a change of the item with this `key`.
-    pub fn of(key: Attributes) -> Self {
+    pub(crate) fn of(key: Attributes) -> Self {
         Self { key, ..Self::default() }
     }
 
@@ -33,27 +33,27 @@ impl Change {
         short
     }
 
-    pub fn set(&mut self, name: &str, value: AttributeValue) {
+    pub(crate) fn set(&mut self, name: &str, value: AttributeValue) {
         let short = self.name(name);
         self.values.insert(format!(":to{name}"), value);
         self.sets.push(format!("{short} = :to{name}"));
     }
 
     /// Requires that the attribute `name` equals `value`.
-    pub fn require(&mut self, name: &str, value: AttributeValue) {
+    pub(crate) fn require(&mut self, name: &str, value: AttributeValue) {
         let short = self.name(name);
         self.values.insert(format!(":is{name}"), value);
         self.conditions.push(format!("{short} = :is{name}"));
     }
 
     /// Requires that the item does not exist.
-    pub fn require_absent(&mut self) {
+    pub(crate) fn require_absent(&mut self) {
         let short = self.name(ledger::PIPELINE);
         self.conditions.push(format!("attribute_not_exists({short})"));
     }
 
     /// Requires that the item does not exist, or that the attribute `name` equals one of `texts`.
-    pub fn require_absent_or(&mut self, name: &str, texts: &[&str]) {
+    pub(crate) fn require_absent_or(&mut self, name: &str, texts: &[&str]) {
         let (pipeline, short) = (self.name(ledger::PIPELINE), self.name(name));
         let values: Vec<String> = (0..texts.len()).map(|index| format!(":or{index}")).collect();
         self.values.extend(values.iter().cloned().zip(texts.iter().map(|text| ledger::s(text))));
@@ -62,7 +62,7 @@ impl Change {
 
     /// Returns the change as an action of a transaction on `table`. If a condition does not hold, DynamoDB's error
     /// includes the current item.
-    pub fn action(self, table: &str) -> Result<TransactWriteItem> {
+    pub(crate) fn action(self, table: &str) -> Result<TransactWriteItem> {
         let update = Update::builder()
             .table_name(table)
             .set_key(Some(self.key))

@@ -16,7 +16,7 @@ use crate::stream::{
 use crate::{create, units};
 
 /// Checks the table, and at a destination also the checkpoint table. Returns what it finds.
-pub async fn findings(access: &Access) -> Vec<Finding> {
+pub(crate) async fn findings(access: &Access) -> Vec<Finding> {
     let mut found = Vec::new();
     let role = access.options().role;
     if access.options().region.is_none()

@@ -28,7 +28,7 @@ use crate::writer::DynamoLane;
 
 /// Claims a lane. Returns `None` if another process has changed a record since it was read. `table_id` is the id of the
 /// data table. If a removed pipeline has left its reservation of the data table behind, `holder` names that pipeline.
-pub async fn claim(
+pub(crate) async fn claim(
     access: &Access,
     claim: &Claim,
     takeover: &Takeover,
@@ -139,7 +139,7 @@ fn reserve(access: &Access, pipeline: &PipelineId, holder: Option<&str>) -> Resu
 
 /// Writes the data table's `id` into the record of `pipeline`, unless the record already has one. The id is missing if
 /// the pipeline was claimed before the table existed.
-pub async fn note_table(access: &Access, pipeline: &PipelineId, id: &str) -> Result<()> {
+pub(crate) async fn note_table(access: &Access, pipeline: &PipelineId, id: &str) -> Result<()> {
     let mut record = Change::of(ledger::key(pipeline.as_str(), ledger::MAIN));
     record.set("TableId", s(id));
 
@@ -179,7 +179,7 @@ async fn remove(access: &Access, pipeline: &PipelineId, records: impl Iterator<I
 }
 
 /// Increments the keepalive counter of the lane `number`. Takes the lane's epoch from `stored`.
-pub async fn keepalive(
+pub(crate) async fn keepalive(
     access: &Access,
     pipeline: &PipelineId,
     number: u16,
@@ -209,7 +209,7 @@ pub async fn keepalive(
 }
 
 /// Deletes the records of a pipeline. Returns false if the pipeline was claimed since `stored` was read.
-pub async fn forget(access: &Access, pipeline: &PipelineId, stored: &StoredPipeline<Own>) -> Result<bool> {
+pub(crate) async fn forget(access: &Access, pipeline: &PipelineId, stored: &StoredPipeline<Own>) -> Result<bool> {
     let mut actions = end_lanes(access, pipeline, stored, false)?;
     actions.push(delete(access, pipeline.as_str(), ledger::MAIN, &[("Version", n(stored.own.version))])?);
     if !stored.record.foreign {

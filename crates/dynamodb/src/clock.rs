@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use crate::connect::Access;
 
 /// Returns how many seconds the service's clock is ahead of this machine's; `None` if the answer has no time.
-pub async fn ahead(access: &Access) -> Result<Option<i64>> {
+pub(crate) async fn ahead(access: &Access) -> Result<Option<i64>> {
     let clock = Clock::default();
     // Every response has a `Date` header, even the error for a missing table.
     let answer = access.try_send(|client| {
@@ -22,17 +22,17 @@ pub async fn ahead(access: &Access) -> Result<Option<i64>> {
 }
 
 /// Returns this machine's time, in seconds since the Unix epoch. It is the fallback if a response has no time.
-pub fn local_time() -> i64 {
+pub(crate) fn local_time() -> i64 {
     std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| i64::try_from(since.as_secs()).unwrap_or(i64::MAX))
 }
 
 /// An interceptor that saves the `Date` header of each response.
 #[derive(Clone, Debug, Default)]
-pub struct Clock(Arc<Mutex<Option<i64>>>);
+pub(crate) struct Clock(Arc<Mutex<Option<i64>>>);
 
 impl Clock {
     /// Returns the time of the last answer, in seconds since the Unix epoch; `None` if the answer had no time.
-    pub fn second(&self) -> Option<i64> {
+    pub(crate) fn second(&self) -> Option<i64> {
         *self.0.lock()
     }
 }

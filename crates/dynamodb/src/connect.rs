@@ -63,7 +63,7 @@ struct Inner {
 }
 
 /// The result of a call of the AWS client.
-pub type Answer<T, E> = Result<T, SdkError<E>>;
+pub(crate) type Answer<T, E> = Result<T, SdkError<E>>;
 
 impl Access {
     /// Creates a handle for the table in `options`. Connects to nothing yet.
@@ -100,7 +100,7 @@ impl Access {
 
     /// Records the table's capacity in units a second, and adjusts the read limit. `read` is `None` for an on-demand
     /// table. `write` is `None` if writes have no limit.
-    pub fn set_capacity(&self, read: Option<i64>, write: Option<i64>) {
+    pub(crate) fn set_capacity(&self, read: Option<i64>, write: Option<i64>) {
         let burst = if read.is_some() { BURST } else { Duration::ZERO };
         self.reads().limit(self.options().max_read_units(read), burst);
         *self.0.write_units.lock() = write;
@@ -134,7 +134,7 @@ impl Access {
 
     /// Appends table, region and the address of the table's stream to `attempt`, for an error message. The stream's
     /// address may differ from the table's.
-    pub fn at_stream(&self, attempt: &str) -> String {
+    pub(crate) fn at_stream(&self, attempt: &str) -> String {
         self.named(attempt, &self.0.stream_address)
     }
 
@@ -235,7 +235,7 @@ impl Access {
     /// Whether to stop retrying a failed request because the service seems to be down. True if the service was already
     /// unavailable when the request was sent (`asked`), and the request took at least [`GIVE_UP_AFTER`] to fail. So a
     /// process that restarts while the source is down can apply its journal without waiting for many timeouts.
-    pub fn should_give_up(&self, asked: Instant, is_unavailable: bool) -> bool {
+    pub(crate) fn should_give_up(&self, asked: Instant, is_unavailable: bool) -> bool {
         let mut unavailable_since = self.0.unavailable_since.lock();
         if !is_unavailable {
             *unavailable_since = None;
@@ -247,7 +247,7 @@ impl Access {
 }
 
 /// Whether a retry may succeed after an error with this `cause`.
-pub fn is_transient(cause: Cause) -> bool {
+pub(crate) fn is_transient(cause: Cause) -> bool {
     matches!(
         cause,
         Cause::Throttled | Cause::Conflict | Cause::Unavailable | Cause::Unreadable | Cause::Expired | Cause::InUse

@@ -41,7 +41,7 @@ fn checkpoint_shape() -> Shape {
 ///
 /// # Errors
 /// Config if the table belongs to another program.
-pub async fn find_checkpoint_table(access: &Access) -> Result<Option<Described>> {
+pub(crate) async fn find_checkpoint_table(access: &Access) -> Result<Option<Described>> {
     let name = &access.options().checkpoints;
     match describe(access, name).await? {
         Some(found) if !found.shape.has_key_of(&checkpoint_shape()) => Err(Error::config(format!(
@@ -54,7 +54,7 @@ pub async fn find_checkpoint_table(access: &Access) -> Result<Option<Described>>
 }
 
 /// Creates the checkpoint table unless it exists.
-pub async fn checkpoint_table(access: &Access) -> Result<()> {
+pub(crate) async fn checkpoint_table(access: &Access) -> Result<()> {
     let name = &access.options().checkpoints;
     match find_checkpoint_table(access).await? {
         Some(_) => wait(access, name).await.map(drop),
@@ -66,7 +66,7 @@ pub async fn checkpoint_table(access: &Access) -> Result<()> {
 ///
 /// # Errors
 /// Config if the table's key differs from the key in `shape`.
-pub async fn find_data_table(access: &Access, shape: &Shape) -> Result<Option<Described>> {
+pub(crate) async fn find_data_table(access: &Access, shape: &Shape) -> Result<Option<Described>> {
     let name = access.table();
     match describe(access, name).await? {
         Some(found) if !found.shape.has_key_of(shape) => Err(Error::config(format!(
@@ -82,7 +82,7 @@ pub async fn find_data_table(access: &Access, shape: &Shape) -> Result<Option<De
 /// Creates the data table from `shape` and the configured billing, unless the table exists. If an earlier process began
 /// to create the table, finishes its setup. Returns the table's id. The checkpoint table must exist, see
 /// [`checkpoint_table`].
-pub async fn data_table(access: &Access, shape: &Shape) -> Result<String> {
+pub(crate) async fn data_table(access: &Access, shape: &Shape) -> Result<String> {
     let name = access.table();
     let table = match find_data_table(access, shape).await? {
         Some(_) => {

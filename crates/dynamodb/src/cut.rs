@@ -20,7 +20,7 @@ const BRANCHES: usize = 4;
 const REQUESTS: usize = 300;
 
 /// LIMIT: the most keys that one call of [`cuts`] reads, even in a huge table.
-pub const MAX_KEYS: usize = REQUESTS / 2 * PROBE_KEYS;
+pub(crate) const MAX_KEYS: usize = REQUESTS / 2 * PROBE_KEYS;
 
 /// A range of keys that begin with the same characters.
 struct Branch {
@@ -40,7 +40,7 @@ impl Branch {
 
 /// Which keys of a range to return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyQuery {
+pub(crate) enum KeyQuery {
     /// The first keys of the range, at most this many.
     First(usize),
     /// The last key of the range.
@@ -84,7 +84,7 @@ where
 
 /// Divides the keys from `from` up to `end` into at most `parts` parts. Returns the boundaries: the first key of each
 /// part after the first. The callback `ask` reads the first keys or the last key of a range, as the [`KeyQuery`] says.
-pub async fn cuts<F>(
+pub(crate) async fn cuts<F>(
     from: &str,
     end: &str,
     parts: usize,

@@ -14,7 +14,7 @@ use crate::shape::{Index, MaxThroughput, Part, Shape};
 
 /// A table, as the service describes it.
 #[derive(Clone, Debug)]
-pub struct Described {
+pub(crate) struct Described {
     /// The table's key, indexes and settings.
     pub shape: Shape,
     /// The table's id. A new table of the same name has another id.
@@ -36,7 +36,7 @@ pub struct Described {
 }
 
 /// Reads the description of the table `name`; `None` if there is no such table.
-pub async fn describe(access: &Access, name: &str) -> Result<Option<Described>> {
+pub(crate) async fn describe(access: &Access, name: &str) -> Result<Option<Described>> {
     let attempt = format!("open table {name}");
     match access.try_send(|client| client.describe_table().table_name(name).send()).await? {
         Ok(answer) => {
@@ -55,7 +55,7 @@ pub async fn describe(access: &Access, name: &str) -> Result<Option<Described>> 
 
 /// Reads the description of the data table. At a source, fails unless the table exists and is ready. At a destination,
 /// returns `None` if the table does not exist.
-pub async fn by_role(access: &Access) -> Result<Option<Described>> {
+pub(crate) async fn by_role(access: &Access) -> Result<Option<Described>> {
     match access.options().role {
         Role::Source => present(access).await.map(Some),
         Role::Sink => describe(access, access.table()).await,
@@ -63,7 +63,7 @@ pub async fn by_role(access: &Access) -> Result<Option<Described>> {
 }
 
 /// Reads the description of the data table. Fails unless the table exists and is ready.
-pub async fn present(access: &Access) -> Result<Described> {
+pub(crate) async fn present(access: &Access) -> Result<Described> {
     let name = access.table();
     match describe(access, name).await? {
         Some(table) if table.ready => Ok(table),
@@ -77,7 +77,7 @@ pub async fn present(access: &Access) -> Result<Described> {
 }
 
 /// Reads which attribute holds the expiry time of the data table's items; `None` if they do not expire.
-pub async fn expiry(access: &Access) -> Result<Option<String>> {
+pub(crate) async fn expiry(access: &Access) -> Result<Option<String>> {
     let attempt = format!("read the expiry setting of table {}", access.table());
     let answer =
         access.send(&attempt, |client| client.describe_time_to_live().table_name(access.table()).send()).await?;

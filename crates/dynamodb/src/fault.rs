@@ -22,7 +22,7 @@ impl<E: ProvideErrorMetadata + StdError + Send + Sync + 'static> ApiError for E 
 
 /// The cause of an error, for callers that react differently to some causes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cause {
+pub(crate) enum Cause {
     /// The table does not exist.
     Missing,
     /// The table is being created, changed or removed.
@@ -60,7 +60,7 @@ pub enum Cause {
 }
 
 /// Returns the cause of an error of the AWS client.
-pub fn cause<E: ApiError, R: Debug + 'static>(error: &SdkError<E, R>) -> Cause {
+pub(crate) fn cause<E: ApiError, R: Debug + 'static>(error: &SdkError<E, R>) -> Cause {
     match error {
         SdkError::ServiceError(service) => {
             let meta = service.err();
@@ -79,7 +79,7 @@ pub fn cause<E: ApiError, R: Debug + 'static>(error: &SdkError<E, R>) -> Cause {
 }
 
 /// Returns why an action of a canceled transaction failed; `None` if the action did not fail.
-pub fn of_reason(reason: &CancellationReason) -> Option<Cause> {
+pub(crate) fn of_reason(reason: &CancellationReason) -> Option<Cause> {
     let code = reason.code().filter(|code| *code != "None")?;
     Some(of_code(code, reason.message().unwrap_or_default()))
 }
@@ -138,7 +138,7 @@ fn is_index_mismatch(message: &str) -> bool {
 
 /// Why an index cannot hold an item.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct IndexMismatch {
+pub(crate) struct IndexMismatch {
     /// The name of the index.
     pub index: String,
     /// The attribute in the key of the index.
@@ -151,7 +151,7 @@ impl IndexMismatch {
     /// Parses a message of the service, which has one of two forms: `… Index Key ATTRIBUTE Expected: S Actual: N
     /// IndexName: INDEX` or `… IndexName: INDEX, IndexKey: ATTRIBUTE`. Neither holds a value. Returns `None` for any
     /// other message.
-    pub fn read(message: &str) -> Option<Self> {
+    pub(crate) fn read(message: &str) -> Option<Self> {
         let owned = |index: &str, attribute: &str, kind: Option<&str>| Self {
             index: index.trim().to_owned(),
             attribute: attribute.to_owned(),
@@ -168,7 +168,7 @@ impl IndexMismatch {
 }
 
 /// Translates an error of the AWS client. `attempt` says what was being done.
-pub fn fault<E: ApiError, R: Debug + 'static>(attempt: &str, error: &SdkError<E, R>) -> Error {
+pub(crate) fn fault<E: ApiError, R: Debug + 'static>(attempt: &str, error: &SdkError<E, R>) -> Error {
     let cause = cause(error);
     let said = match error {
         SdkError::ServiceError(service) => Some(describe_response(service.err(), service.raw())),
@@ -181,7 +181,7 @@ pub fn fault<E: ApiError, R: Debug + 'static>(attempt: &str, error: &SdkError<E,
 }
 
 /// Builds the error for `cause`, for callers that have no error of the AWS client. `attempt` says what was being done.
-pub fn of_cause(attempt: &str, cause: Cause) -> Error {
+pub(crate) fn of_cause(attempt: &str, cause: Cause) -> Error {
     let (fault, what) = match cause {
         Cause::Missing => (Fault::Refused, "the table does not exist; check `table_name`, `region` and the account"),
         Cause::InUse => (Fault::Transient, "the table is being created, changed or deleted"),

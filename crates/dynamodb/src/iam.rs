@@ -29,7 +29,7 @@ const SERVER: [&str; 16] = [
 ];
 
 /// Returns the policy that auth servers need to use the table as their backend.
-pub fn server_policy(options: &Options) -> Value {
+pub(crate) fn server_policy(options: &Options) -> Value {
     let allowed = [
         allow(options, "TeleportBackend", &options.table, &SERVER),
         allow(options, "TeleportBackendStream", &format!("{}/stream/*", options.table), &SERVER),
@@ -49,7 +49,7 @@ fn allow(options: &Options, name: &str, table: &str, actions: &[&str]) -> Value 
 }
 
 /// Returns the policy for the side with these `options`.
-pub fn policy(options: &Options) -> Value {
+pub(crate) fn policy(options: &Options) -> Value {
     let allow = |name: &str, table: &str, actions: &[&str]| allow(options, name, table, actions);
     let walk = if options.layout == Layout::Raw { "Scan" } else { "Query" };
     let read = ["DescribeTable", "DescribeTimeToLive", "BatchGetItem", walk];

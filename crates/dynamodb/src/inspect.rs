@@ -20,7 +20,7 @@ use crate::ledger::{
 use crate::txn::incomplete;
 
 /// Reads everything that is stored about `pipeline`; `None` if there is nothing.
-pub async fn read(access: &Access, pipeline: &PipelineId) -> Result<Option<StoredPipeline<Own>>> {
+pub(crate) async fn read(access: &Access, pipeline: &PipelineId) -> Result<Option<StoredPipeline<Own>>> {
     let attempt = format!("read the record of pipeline {pipeline}");
     let (mut items, mut start) = (Vec::new(), None::<Attributes>);
     loop {
@@ -49,7 +49,12 @@ pub async fn read(access: &Access, pipeline: &PipelineId) -> Result<Option<Store
 }
 
 /// Reads the records of the lane `number` in one transaction. Returns the lane, or `None` if it has no record.
-pub async fn lane(access: &Access, pipeline: &PipelineId, division: &str, number: u16) -> Result<Option<StoredLane>> {
+pub(crate) async fn lane(
+    access: &Access,
+    pipeline: &PipelineId,
+    division: &str,
+    number: u16,
+) -> Result<Option<StoredLane>> {
     let mut records = vec![ledger::lane(division, number), ledger::keepalive(division, number)];
     records.extend((0..SLOTS).map(|slot| ledger::at(division, number, slot)));
 
@@ -80,7 +85,7 @@ pub async fn lane(access: &Access, pipeline: &PipelineId, division: &str, number
 
 /// Finds the other pipelines that write to the same table as `pipeline`. [`Neighbours::proof`] names the pipeline that
 /// has reserved the table, if any. That pipeline may have no record, if an operator has deleted the record by hand.
-pub async fn neighbours(access: &Access, pipeline: &PipelineId) -> Result<Neighbours<Option<String>>> {
+pub(crate) async fn neighbours(access: &Access, pipeline: &PipelineId) -> Result<Neighbours<Option<String>>> {
     let mut found = Neighbours { pipelines: Vec::new(), proof: None };
     if create::find_checkpoint_table(access).await?.is_none() {
         return Ok(found);

@@ -17,7 +17,7 @@ use crate::number;
 /// The attribute that holds the value.
 pub const VALUE: &str = "Value";
 /// The attribute that holds the expiry time. It is also the table's TTL attribute in DynamoDB.
-pub const EXPIRES: &str = "Expires";
+pub(crate) const EXPIRES: &str = "Expires";
 const REVISION: &str = "Revision";
 const TIMESTAMP: &str = "Timestamp";
 /// The nil UUID, which Teleport shows for a blank revision.
@@ -63,14 +63,14 @@ impl<'a> View<'a> {
 const REMOVED_FOR: i64 = 5 * 365 * 24 * 3600;
 
 /// Whether DynamoDB's TTL treats the item in the body `bytes` as expired at `now`. `attribute` is the TTL attribute.
-pub fn expired_on(attribute: &str, bytes: &[u8], now: Micros) -> Result<bool> {
+pub(crate) fn expired_on(attribute: &str, bytes: &[u8], now: Micros) -> Result<bool> {
     let now = now.div_euclid(1_000_000);
     let is_past = |at: i64| at <= now && at > now.saturating_sub(REMOVED_FOR);
     Ok(expiry_on(attribute, bytes)?.is_some_and(is_past))
 }
 
 /// Reads the TTL attribute `attribute` from the body `bytes`. Returns the expiry time in seconds since the Unix epoch.
-pub fn expiry_on(attribute: &str, bytes: &[u8]) -> Result<Option<i64>> {
+pub(crate) fn expiry_on(attribute: &str, bytes: &[u8]) -> Result<Option<i64>> {
     let mut expiry = None;
     body::each(bytes, |name, value| {
         if let (true, Simple::N(text)) = (name == attribute, value) {
@@ -110,12 +110,12 @@ pub fn from_item(item: &Item, at: Micros, out: &mut Vec<u8>) -> Result<()> {
 }
 
 /// Whether the table can store `revision` unchanged, which requires valid UTF-8.
-pub fn can_store(revision: &[u8]) -> bool {
+pub(crate) fn can_store(revision: &[u8]) -> bool {
     std::str::from_utf8(revision).is_ok()
 }
 
 /// Appends the body `bytes` to `out`, with `value` instead of the item's value.
-pub fn with_value(bytes: &[u8], value: &[u8], out: &mut Vec<u8>) -> Result<()> {
+pub(crate) fn with_value(bytes: &[u8], value: &[u8], out: &mut Vec<u8>) -> Result<()> {
     let mut all = body::decode(bytes)?;
     all.insert(VALUE.to_owned(), AttributeValue::B(Blob::new(value)));
     body::encode(&all, &[], out)

@@ -19,15 +19,15 @@ use crate::body::Attributes;
 use crate::number::canonical;
 use crate::shape::{HASH, PATH, Part, Shape};
 /// The value of the partition key in all of Teleport's items. Every sort key begins with it, too.
-pub const TELEPORT: &str = "teleport";
+pub(crate) const TELEPORT: &str = "teleport";
 /// The exclusive upper bound of Teleport's sort keys.
-pub const PATH_END: &str = "teleporu";
+pub(crate) const PATH_END: &str = "teleporu";
 /// LIMIT: bytes of a sort key, set by DynamoDB.
 const LONGEST_PATH: usize = 1024;
 
 /// How the items of a table store their keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Keys {
+pub(crate) enum Keys {
     /// The key is stored in `HashKey` and `FullPath`, as Teleport does it.
     Teleport,
     /// The key is stored in the table's own key attributes: the partition key, and the sort key if there is one.
@@ -36,7 +36,7 @@ pub enum Keys {
 
 impl Keys {
     /// Returns the key format of `table`: Teleport's fixed one, or the table's own key attributes if `layout` is raw.
-    pub fn of(layout: Layout, table: &Table) -> Result<Self> {
+    pub(crate) fn of(layout: Layout, table: &Table) -> Result<Self> {
         match layout {
             Layout::Cluster => Ok(Self::Teleport),
             Layout::Raw => Ok(Self::raw(&Shape::decode(&table.shape)?)),
@@ -44,12 +44,12 @@ impl Keys {
     }
 
     /// Returns how a raw table of this `shape` stores keys.
-    pub fn raw(shape: &Shape) -> Self {
+    pub(crate) fn raw(shape: &Shape) -> Self {
         Self::Raw(shape.hash.clone(), shape.range.clone())
     }
 
     /// Returns the names of the attributes that form the key.
-    pub fn names(&self) -> Vec<&str> {
+    pub(crate) fn names(&self) -> Vec<&str> {
         match self {
             Self::Teleport => vec![HASH, PATH],
             Self::Raw(hash, range) => once(hash).chain(range).map(|part| &*part.name).collect(),
@@ -57,7 +57,7 @@ impl Keys {
     }
 
     /// Returns the key of `item`; `None` if another program wrote the item into Teleport's table.
-    pub fn key(&self, item: &Attributes) -> Result<Option<Vec<u8>>> {
+    pub(crate) fn key(&self, item: &Attributes) -> Result<Option<Vec<u8>>> {
         match self {
             Self::Teleport => Ok(match (item.get(HASH), item.get(PATH)) {
                 (Some(AttributeValue::S(hash)), Some(AttributeValue::S(path))) if hash == TELEPORT => {
@@ -79,7 +79,7 @@ impl Keys {
     ///
     /// # Errors
     /// Rejected if the table cannot store the key.
-    pub fn attributes(&self, key: &[u8]) -> Result<Attributes> {
+    pub(crate) fn attributes(&self, key: &[u8]) -> Result<Attributes> {
         let mut item = Attributes::with_capacity(8);
         match self {
             Self::Teleport => {
@@ -102,13 +102,13 @@ impl Keys {
 
 /// Returns the first and the last sort key of a query for the keys from `from` to `to`; `None` if a bound is not text.
 /// An empty bound is open. The query includes `to`, so a caller whose range ends before `to` must drop that key.
-pub fn between(from: &[u8], to: &[u8]) -> Option<(String, String)> {
+pub(crate) fn between(from: &[u8], to: &[u8]) -> Option<(String, String)> {
     let path = |key| std::str::from_utf8(key).ok().map(|key| format!("{TELEPORT}{key}"));
     Some((path(from)?, if to.is_empty() { PATH_END.to_owned() } else { path(to)? }))
 }
 
 /// Whether a table in Teleport's layout can store `key`.
-pub fn can_store(key: &[u8]) -> bool {
+pub(crate) fn can_store(key: &[u8]) -> bool {
     sort_key(key).is_ok()
 }
 

@@ -40,32 +40,32 @@ use driftless_core::model::{Checkpoint, LaneRecord, PartitionId, PipelineRecord,
 use crate::body::Attributes;
 
 /// The name of the checkpoint table's partition key.
-pub const PIPELINE: &str = "Pipeline";
+pub(crate) const PIPELINE: &str = "Pipeline";
 /// The name of the checkpoint table's sort key.
-pub const RECORD: &str = "Record";
+pub(crate) const RECORD: &str = "Record";
 /// The partition key of the item that marks a table as still being created. The item's sort key is the table's name.
 /// `!made` is not a valid pipeline name, so it cannot collide with a pipeline's records.
-pub const UNFINISHED: &str = "!made";
+pub(crate) const UNFINISHED: &str = "!made";
 /// The partition key of the item that marks a table as reserved by a pipeline. The item's sort key is the table's name.
-pub const RESERVED: &str = "!held";
+pub(crate) const RESERVED: &str = "!held";
 /// The partition key of the item with a table's control record. The item's sort key is the table's name.
-pub const CONTROL: &str = "!control";
+pub(crate) const CONTROL: &str = "!control";
 /// The attribute that holds a manifest or a control record.
-pub const JSON: &str = "Json";
+pub(crate) const JSON: &str = "Json";
 /// The sort key of a pipeline's manifest.
-pub const MAIN: &str = "manifest";
+pub(crate) const MAIN: &str = "manifest";
 /// LIMIT: how many items (slots) share the positions of one lane. A commit always rewrites a whole slot, which is about
 /// 4 KB if there are 500 shards. Writing all slots takes 16 of a transaction's 100 actions.
-pub const SLOTS: usize = 16;
+pub(crate) const SLOTS: usize = 16;
 
 /// LIMIT: how many positions a lane's own item may hold (about 2 KB) before a commit moves positions into slots.
 const AHEAD: usize = 16;
 
 /// A lane's positions, grouped by slot (the item that stores them).
-pub type Slots = BTreeMap<usize, Checkpoint>;
+pub(crate) type Slots = BTreeMap<usize, Checkpoint>;
 
 /// Positions in the lane's own item, which override those in its slots. `None` means that the partition was forgotten.
-pub type Ahead = BTreeMap<PartitionId, Option<Position>>;
+pub(crate) type Ahead = BTreeMap<PartitionId, Option<Position>>;
 
 /// What the destination stores about a claimed lane.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -80,7 +80,7 @@ pub struct StoredLane {
 
 /// The positions that a commit writes: into the lane's own item, and into slots.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct PositionWrites {
+pub(crate) struct PositionWrites {
     pub ahead: Ahead,
     pub slots: Vec<(usize, Checkpoint)>,
 }
@@ -103,33 +103,33 @@ pub struct Own {
 impl Own {
     /// Whether the data table was replaced: its current id, `table_id`, differs from the id that the pipeline has
     /// recorded.
-    pub fn is_other_table(&self, table_id: &str) -> bool {
+    pub(crate) fn is_other_table(&self, table_id: &str) -> bool {
         !self.table_id.is_empty() && self.table_id != table_id
     }
 }
 
 /// Returns the sort key of a lane's own item.
-pub fn lane(division: &str, lane: u16) -> String {
+pub(crate) fn lane(division: &str, lane: u16) -> String {
     format!("lane/{division}/{lane}")
 }
 
 /// Returns the sort key of a lane's keepalive.
-pub fn keepalive(division: &str, lane: u16) -> String {
+pub(crate) fn keepalive(division: &str, lane: u16) -> String {
     format!("beat/{division}/{lane}")
 }
 
 /// Returns the sort key of the item that holds part number `slot` of a lane's checkpoint.
-pub fn at(division: &str, lane: u16, slot: usize) -> String {
+pub(crate) fn at(division: &str, lane: u16, slot: usize) -> String {
     format!("at/{division}/{lane}/{slot}")
 }
 
 /// Returns the key of the item `record` of a pipeline.
-pub fn key(pipeline: &str, record: &str) -> Attributes {
+pub(crate) fn key(pipeline: &str, record: &str) -> Attributes {
     [(PIPELINE.to_owned(), s(pipeline)), (RECORD.to_owned(), s(record))].into()
 }
 
 /// Returns an item that holds the positions of `checkpoint`.
-pub fn positions(pipeline: &str, record: &str, checkpoint: &Checkpoint) -> Attributes {
+pub(crate) fn positions(pipeline: &str, record: &str, checkpoint: &Checkpoint) -> Attributes {
     let all = checkpoint.iter().map(|(partition, at)| (partition.as_str().to_owned(), s(&at.to_string())));
     let mut item = key(pipeline, record);
     item.insert("Positions".to_owned(), AttributeValue::M(all.collect()));
@@ -137,7 +137,7 @@ pub fn positions(pipeline: &str, record: &str, checkpoint: &Checkpoint) -> Attri
 }
 
 /// Returns the part of `checkpoint` that belongs in the slot `slot`.
-pub fn slot(checkpoint: &Checkpoint, slot: usize) -> Checkpoint {
+pub(crate) fn slot(checkpoint: &Checkpoint, slot: usize) -> Checkpoint {
     let inside = checkpoint.iter().filter(|(partition, _)| slot_of(partition, SLOTS) == slot);
     inside.map(|(partition, at)| (partition.clone(), at.clone())).collect()
 }
@@ -145,7 +145,7 @@ pub fn slot(checkpoint: &Checkpoint, slot: usize) -> Checkpoint {
 /// Decides how a commit stores `checkpoint`: which slots it rewrites, and which positions go into the lane's own item.
 /// At most `room` slots fit into the transaction. `ahead` lists the partitions whose slots are out of date, including
 /// partitions that this commit advances or forgets. If a slot is rewritten, its partitions are removed from `ahead`.
-pub fn writes(checkpoint: &Checkpoint, ahead: &mut BTreeSet<PartitionId>, room: usize) -> PositionWrites {
+pub(crate) fn writes(checkpoint: &Checkpoint, ahead: &mut BTreeSet<PartitionId>, room: usize) -> PositionWrites {
     let mut written = Vec::new();
     if ahead.len() > AHEAD {
         let mut waiting = [0_usize; SLOTS];
@@ -165,7 +165,7 @@ pub fn writes(checkpoint: &Checkpoint, ahead: &mut BTreeSet<PartitionId>, room: 
 
 /// Encodes a lane's newest positions as an attribute of the lane's item. They stay there until a commit moves them into
 /// separate items (slots).
-pub fn ahead(ahead: &Ahead) -> AttributeValue {
+pub(crate) fn ahead(ahead: &Ahead) -> AttributeValue {
     let one = |(partition, at): (&PartitionId, &Option<Position>)| {
         let at = at.as_ref().map_or(AttributeValue::Null(true), |at| s(&at.to_string()));
         (partition.as_str().to_owned(), at)
@@ -181,7 +181,7 @@ impl StoredLane {
     }
 
     /// Reads the item of a lane's keepalive. Returns the epoch and the count.
-    pub fn read_keepalive(item: &Attributes) -> Result<(u64, u64)> {
+    pub(crate) fn read_keepalive(item: &Attributes) -> Result<(u64, u64)> {
         Ok((number(item, "Epoch")?, number(item, "Count")?))
     }
 
@@ -206,7 +206,7 @@ impl StoredLane {
 }
 
 /// Reads all items of a pipeline; `None` if the pipeline's main record is not among them.
-pub fn read(items: &[Attributes]) -> Result<Option<StoredPipeline<Own>>> {
+pub(crate) fn read(items: &[Attributes]) -> Result<Option<StoredPipeline<Own>>> {
     let named = items.iter().map(|item| Ok((text(item, RECORD)?, item))).collect::<Result<Vec<_>>>()?;
     let Some((_, main)) = named.iter().find(|(record, _)| record == MAIN) else { return Ok(None) };
     let mut found = manifest(main)?;
@@ -252,12 +252,12 @@ pub fn read(items: &[Attributes]) -> Result<Option<StoredPipeline<Own>>> {
 }
 
 /// Decodes the item of a manifest.
-pub fn manifest(item: &Attributes) -> Result<PipelineRecord> {
+pub(crate) fn manifest(item: &Attributes) -> Result<PipelineRecord> {
     PipelineRecord::from_manifest(text(item, JSON)?.as_bytes())
 }
 
 /// Reads the positions in the item of a slot.
-pub fn read_positions(item: &Attributes) -> Result<Checkpoint> {
+pub(crate) fn read_positions(item: &Attributes) -> Result<Checkpoint> {
     let Some(AttributeValue::M(all)) = item.get("Positions") else { return Err(damaged()) };
     let one = |(partition, at): (&String, &AttributeValue)| {
         let at = at.as_s().map_err(|_| damaged())?.parse()?;
@@ -280,12 +280,12 @@ fn read_ahead(item: &Attributes) -> Result<Ahead> {
 }
 
 /// Encodes a number as an attribute's value.
-pub fn n(number: impl ToString) -> AttributeValue {
+pub(crate) fn n(number: impl ToString) -> AttributeValue {
     AttributeValue::N(number.to_string())
 }
 
 /// Encodes a string as an attribute's value.
-pub fn s(text: &str) -> AttributeValue {
+pub(crate) fn s(text: &str) -> AttributeValue {
     AttributeValue::S(text.to_owned())
 }
 
@@ -293,7 +293,7 @@ fn number(item: &Attributes, name: &str) -> Result<u64> {
     item.get(name).and_then(|value| value.as_n().ok()).and_then(|text| text.parse().ok()).ok_or_else(damaged)
 }
 
-pub fn text(item: &Attributes, name: &str) -> Result<String> {
+pub(crate) fn text(item: &Attributes, name: &str) -> Result<String> {
     item.get(name).and_then(|value| value.as_s().ok()).cloned().ok_or_else(damaged)
 }
 

@@ -19,6 +19,7 @@
 //! driftless only reads a source. The one exception: with `manage.stream`, it may turn on the table's stream.
 //!
 //! Of driftless, this crate uses only `driftless-core` and `driftless-aws`. Start at [`REGISTRATION`].
+#![warn(unreachable_pub)]
 
 mod address;
 mod audit;

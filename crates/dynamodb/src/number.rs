@@ -9,7 +9,7 @@
 const DIGITS: usize = 38;
 
 /// Returns the canonical text of a number; `None` if `text` is not a number.
-pub fn canonical(text: &str) -> Option<String> {
+pub(crate) fn canonical(text: &str) -> Option<String> {
     // Most numbers are counts, or times in seconds, whose text is canonical already.
     if text.len() <= DIGITS && !text.starts_with('0') && text.bytes().all(|byte| byte.is_ascii_digit()) {
         return (!text.is_empty()).then(|| text.to_owned());
@@ -65,7 +65,7 @@ fn format_digits(digits: &str, power: i32, before: i32) -> Option<String> {
 
 /// Converts a number to whole seconds, rounded up. Saturates at the bounds of `i64`. Returns `None` if `text` is not a
 /// number.
-pub fn seconds(text: &str) -> Option<i64> {
+pub(crate) fn seconds(text: &str) -> Option<i64> {
     let text = canonical(text)?;
     let (negative, plain) = text.strip_prefix('-').map_or((false, text.as_str()), |rest| (true, rest));
     if let Some((_, power)) = plain.split_once('E') {

@@ -17,12 +17,12 @@ pub enum Role {
 
 /// The default pause between two requests to a shard. A shard allows about five requests a second for all readers
 /// together. Each Teleport auth server sends one a second.
-pub const READER_PAUSE: Duration = Duration::from_millis(500);
+pub(crate) const READER_PAUSE: Duration = Duration::from_millis(500);
 /// The default limit on read units a second for a Teleport source: a third of 3 000. All of Teleport's data is in one
 /// partition, and a DynamoDB partition serves at most 3 000 units a second.
 const SHARED_UNITS: u32 = 1_000;
 /// The default of `stream_settle`: how long a new record in the table's stream may take to become readable.
-pub const STREAM_SETTLE: Duration = Duration::from_secs(2);
+pub(crate) const STREAM_SETTLE: Duration = Duration::from_secs(2);
 
 /// The configured billing of a new table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

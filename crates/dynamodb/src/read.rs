@@ -43,9 +43,9 @@ const SMALL: usize = 2 << 10;
 const SPARSE: usize = 4;
 
 /// The items of a page, and the key after which the next page starts. The last page has no such key.
-pub type Page = (Vec<Attributes>, Option<Attributes>);
+pub(crate) type Page = (Vec<Attributes>, Option<Attributes>);
 
-pub struct TableReader {
+pub(crate) struct TableReader {
     pub access: Access,
     /// The estimated size of a large row, in bytes.
     large: AtomicUsize,
@@ -55,13 +55,13 @@ pub struct TableReader {
 
 impl TableReader {
     /// Creates a reader of a table. Sends no request.
-    pub fn new(access: &Access) -> Self {
+    pub(crate) fn new(access: &Access) -> Self {
         Self { access: access.clone(), large: AtomicUsize::new(1 << 10), mean: AtomicUsize::new(1 << 10) }
     }
 
     /// Reads a page of Teleport's items, in the order of their sort keys. Covers the sort keys from `from` to `to`,
     /// both included. If `after` is set, resumes after that key. The page has about `bytes` bytes.
-    pub async fn query(&self, from: &str, to: &str, after: Option<&str>, bytes: usize) -> Result<Page> {
+    pub(crate) async fn query(&self, from: &str, to: &str, after: Option<&str>, bytes: usize) -> Result<Page> {
         let start = after.map(|path| HashMap::from([(HASH.to_owned(), s(TELEPORT)), (PATH.to_owned(), s(path))]));
         self.access.reads().wait().await;
         let limit = self.at_once(bytes);
@@ -75,7 +75,7 @@ impl TableReader {
     }
 
     /// Whether the table has any of Teleport's items.
-    pub async fn has_teleport_items(&self) -> Result<bool> {
+    pub(crate) async fn has_teleport_items(&self) -> Result<bool> {
         Ok(!self.paths(TELEPORT, PATH_END, KeyQuery::First(1)).await?.is_empty())
     }
 
@@ -104,7 +104,7 @@ impl TableReader {
 
     /// Reads a page of one segment of the table, after the key `after`. The table is divided into `of` segments. The
     /// page has about `bytes` bytes.
-    pub async fn scan(&self, segment: i32, of: i32, after: Option<Attributes>, bytes: usize) -> Result<Page> {
+    pub(crate) async fn scan(&self, segment: i32, of: i32, after: Option<Attributes>, bytes: usize) -> Result<Page> {
         self.access.reads().wait().await;
         let limit = self.at_once(bytes);
         let scan = |client: Client| {
@@ -127,7 +127,7 @@ impl TableReader {
     /// Reads the items with the keys `wanted` by a range query. For small items whose keys are close together, that is
     /// far cheaper and faster than a lookup of each key. Stops early if the range holds too many other items. Returns
     /// the items found, and the keys that the caller must still look up.
-    pub async fn by_range<'k>(&self, wanted: &[&'k [u8]]) -> Result<(Vec<Attributes>, Vec<&'k [u8]>)> {
+    pub(crate) async fn by_range<'k>(&self, wanted: &[&'k [u8]]) -> Result<(Vec<Attributes>, Vec<&'k [u8]>)> {
         let mut found = Vec::new();
         let mut left: BTreeSet<&[u8]> = wanted.iter().copied().collect();
         while left.len() >= MANY && self.mean() < SMALL {
@@ -151,7 +151,7 @@ impl TableReader {
     }
 
     /// Reads the items with the keys `wanted`, in any order. Leaves out keys that do not exist.
-    pub async fn items(&self, keys: &Keys, wanted: &[&[u8]]) -> Result<Vec<Attributes>> {
+    pub(crate) async fn items(&self, keys: &Keys, wanted: &[&[u8]]) -> Result<Vec<Attributes>> {
         let mut found = Vec::new();
         // A key that the table cannot hold does not exist, so it is left out.
         let distinct: BTreeSet<&[u8]> = wanted.iter().copied().collect();
@@ -194,7 +194,7 @@ impl TableReader {
     /// Appends an item to `batch` and returns its key. If another program wrote the item into Teleport's table, leaves
     /// it out and returns `None`. The callback `cursor` maps the item's key to its position in a scan. It must return
     /// `None` for a lookup, and for a scan that resumes by key.
-    pub fn push(
+    pub(crate) fn push(
         &self,
         keys: &Keys,
         item: &Attributes,
@@ -233,7 +233,7 @@ impl TableReader {
     }
 
     /// Divides all of Teleport's items into parts. Returns the sort keys at the boundaries, see [`cut::cuts`].
-    pub async fn cuts(&self, parts: usize) -> Result<Vec<String>> {
+    pub(crate) async fn cuts(&self, parts: usize) -> Result<Vec<String>> {
         let ask = |from: String, to: String, wanted: KeyQuery| async move { self.paths(&from, &to, wanted).await };
         cut::cuts(TELEPORT, PATH_END, parts, ask).await
     }

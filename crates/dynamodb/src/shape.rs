@@ -14,13 +14,13 @@ use crate::item::EXPIRES;
 use crate::options::Capacity;
 
 /// The name of the partition key in Teleport's tables.
-pub const HASH: &str = "HashKey";
+pub(crate) const HASH: &str = "HashKey";
 /// The name of the sort key in Teleport's tables.
-pub const PATH: &str = "FullPath";
+pub(crate) const PATH: &str = "FullPath";
 
 /// An attribute of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Part {
+pub(crate) struct Part {
     /// The attribute's name.
     pub name: String,
     /// The attribute's type: `S`, `N` or `B`.
@@ -29,7 +29,7 @@ pub struct Part {
 
 /// An index of a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Index {
+pub(crate) struct Index {
     /// The index's name.
     pub name: String,
     /// The attributes of the index's key, as (name, whether it is the partition key).
@@ -49,7 +49,7 @@ pub struct Index {
 const MOST_UNITS: i64 = 40_000;
 
 /// The maximum read and write units a second of an on-demand table. `None` means no limit.
-pub type MaxThroughput = (Option<i64>, Option<i64>);
+pub(crate) type MaxThroughput = (Option<i64>, Option<i64>);
 
 fn is_unset<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
@@ -57,7 +57,7 @@ fn is_unset<T: Default + PartialEq>(value: &T) -> bool {
 
 /// The description of a table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Shape {
+pub(crate) struct Shape {
     /// The partition key.
     pub hash: Part,
     /// The sort key, if the table has one.
@@ -89,7 +89,7 @@ pub struct Shape {
 
 impl Shape {
     /// Returns the shape of Teleport's own table, with these provisioned `units`.
-    pub fn teleport(units: Option<(i64, i64)>) -> Self {
+    pub(crate) fn teleport(units: Option<(i64, i64)>) -> Self {
         let text = |name: &str| Part { name: name.to_owned(), kind: 'S' };
         Self {
             hash: text(HASH),
@@ -109,7 +109,7 @@ impl Shape {
 
     /// Returns how many write units a second the table and its indexes accept; `None` if there is no limit. An index
     /// with far fewer units than the table slows down the table's writes.
-    pub fn write_capacity(&self) -> Option<i64> {
+    pub(crate) fn write_capacity(&self) -> Option<i64> {
         let table = self.units.map(|(_, write)| write).or(self.most.1);
         // LIMIT: assume that an index accepts 60 times its write units. It may hold only few of the items, and DynamoDB
         // keeps five minutes of burst capacity.
@@ -120,12 +120,12 @@ impl Shape {
     }
 
     /// Encodes the shape for storage.
-    pub fn encode(&self) -> Result<Vec<u8>> {
+    pub(crate) fn encode(&self) -> Result<Vec<u8>> {
         serde_json::to_vec(self).map_err(|_| Error::bug("cannot encode the description of a table as JSON"))
     }
 
     /// Decodes what [`Shape::encode`] wrote.
-    pub fn decode(bytes: &[u8]) -> Result<Self> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self> {
         let read: Option<Self> = serde_json::from_slice(bytes).ok();
         let known = |part: &Part| matches!(part.kind, 'S' | 'N' | 'B');
         read.filter(|shape| known(&shape.hash) && shape.range.as_ref().is_none_or(known))
@@ -135,7 +135,7 @@ impl Shape {
     /// Returns this shape with the billing in `capacity`. By default, the table gets twice the source's write units,
     /// because driftless writes in transactions, which cost twice as much as plain writes. The units of indexes are not
     /// doubled, because a transaction costs nothing extra in an index.
-    pub fn with_billing(mut self, capacity: &Capacity) -> Self {
+    pub(crate) fn with_billing(mut self, capacity: &Capacity) -> Self {
         let ours = |write: i64| write.saturating_mul(2).min(MOST_UNITS.max(write));
         self.units = capacity.units(self.units.map(|(read, write)| (read, ours(write))));
         for index in &mut self.global {
@@ -154,7 +154,7 @@ impl Shape {
     }
 
     /// Whether the shapes are equal, ignoring the amount of capacity, deletion protection and encryption.
-    pub fn equals_ignoring_capacity(&self, other: &Self) -> bool {
+    pub(crate) fn equals_ignoring_capacity(&self, other: &Self) -> bool {
         let lasting = |shape: &Self| {
             let mut shape = shape.clone().with_billing(&Capacity { provisioned: Some(false), read: None, write: None });
             shape.unlimited();
@@ -164,12 +164,12 @@ impl Shape {
     }
 
     /// Whether the tables `self` and `other` have the same key.
-    pub fn has_key_of(&self, other: &Self) -> bool {
+    pub(crate) fn has_key_of(&self, other: &Self) -> bool {
         (&self.hash, &self.range) == (&other.hash, &other.range)
     }
 
     /// Returns the table's key as text for messages.
-    pub fn key(&self) -> String {
+    pub(crate) fn key(&self) -> String {
         let part = |part: &Part| format!("{} ({})", part.name, part.kind);
         let range = self.range.as_ref().map(|range| format!(", {}", part(range)));
         format!("{}{}", part(&self.hash), range.unwrap_or_default())
@@ -182,7 +182,7 @@ type Expiry = Option<Arc<str>>;
 /// Caches the expiry attributes of tables, so that a description is not decoded for each row. Finds a table by the
 /// address of its `Arc`.
 #[derive(Debug, Default)]
-pub struct Expiries(Mutex<Vec<(Arc<Table>, Expiry)>>);
+pub(crate) struct Expiries(Mutex<Vec<(Arc<Table>, Expiry)>>);
 
 impl Expiries {
     /// LIMIT: how many table descriptions are cached. A table whose description changes takes a new entry.
@@ -192,7 +192,7 @@ impl Expiries {
     ///
     /// # Errors
     /// As [`Shape::decode`].
-    pub fn get(&self, table: &Arc<Table>) -> Result<Expiry> {
+    pub(crate) fn get(&self, table: &Arc<Table>) -> Result<Expiry> {
         let mut known = self.0.lock();
         if let Some((_, found)) = known.iter().rev().find(|(held, _)| Arc::ptr_eq(held, table)) {
             return Ok(found.clone());

@@ -255,7 +255,7 @@ impl Store for DynamoStore {
 }
 
 /// Fails unless the table `name` has Teleport's layout. `found` is its description.
-pub fn refuse_unless_teleport(name: &str, found: &describe::Described) -> Result<()> {
+pub(crate) fn refuse_unless_teleport(name: &str, found: &describe::Described) -> Result<()> {
     if found.has_legacy_layout {
         return Err(Error::config(format!(
             "cannot open table {name}: it has Teleport's layout from before 2018, which Teleport itself now refuses; \

@@ -21,11 +21,11 @@ use crate::layout::{Keys, can_store};
 pub(crate) const ACTIONS: usize = 100;
 
 /// LIMIT: bytes of an item, set by DynamoDB.
-pub const LARGEST: usize = 400 << 10;
+pub(crate) const LARGEST: usize = 400 << 10;
 
 /// What a commit does with one item.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Action {
+pub(crate) enum Action {
     /// Deletes the item with this key.
     Delete(Attributes),
     /// Writes this item, and replaces any item with the same key.
@@ -34,7 +34,7 @@ pub enum Action {
 
 /// A commit's changes, at most one per item.
 #[derive(Clone, Debug, Default)]
-pub struct Coalesced {
+pub(crate) struct Coalesced {
     /// What happens to each item, together with the item's name in messages.
     pub items: Vec<(String, Action)>,
     /// Set if the table must be emptied before these changes. Holds the table's key schema.
@@ -43,7 +43,7 @@ pub struct Coalesced {
 
 impl Coalesced {
     /// Reduces `changes` to the last change of each item. `now` is the time of the write.
-    pub fn of(changes: &Changes, layout: Layout, now: Micros) -> Result<Self> {
+    pub(crate) fn of(changes: &Changes, layout: Layout, now: Micros) -> Result<Self> {
         let mut coalesced = Self::default();
         let mut index: HashMap<&[u8], usize> = HashMap::with_capacity(changes.len());
         let mut known: Option<(*const driftless_core::model::Table, Keys)> = None;
@@ -79,7 +79,7 @@ impl Coalesced {
     }
 
     /// Appends the actions that make these changes in `table`.
-    pub fn actions(&self, table: &str, out: &mut Vec<TransactWriteItem>) -> Result<()> {
+    pub(crate) fn actions(&self, table: &str, out: &mut Vec<TransactWriteItem>) -> Result<()> {
         for (_, action) in &self.items {
             out.push(match action {
                 Action::Put(item) => put(table, item.clone())?,
@@ -97,19 +97,19 @@ fn name_of(row: Row<'_>, layout: Layout) -> String {
 }
 
 /// Returns the action that writes a whole item.
-pub fn put(table: &str, item: Attributes) -> Result<TransactWriteItem> {
+pub(crate) fn put(table: &str, item: Attributes) -> Result<TransactWriteItem> {
     let put = Put::builder().table_name(table).set_item(Some(item)).build().map_err(|_| incomplete())?;
     Ok(TransactWriteItem::builder().put(put).build())
 }
 
 /// Returns the action that deletes the item with this `key`.
-pub fn delete(table: &str, key: Attributes) -> Result<TransactWriteItem> {
+pub(crate) fn delete(table: &str, key: Attributes) -> Result<TransactWriteItem> {
     let delete = Delete::builder().table_name(table).set_key(Some(key)).build().map_err(|_| incomplete())?;
     Ok(TransactWriteItem::builder().delete(delete).build())
 }
 
 /// Returns the error for an action whose builder lacks a required field.
-pub fn incomplete() -> Error {
+pub(crate) fn incomplete() -> Error {
     Error::bug("cannot write changes: an action is incomplete")
 }
 
@@ -131,7 +131,7 @@ fn action_of(row: Row<'_>, keys: &Keys, layout: Layout, now: Micros) -> Result<A
 }
 
 /// Returns the error for an item that is larger than DynamoDB allows.
-pub fn too_large(name: &str, size: usize) -> Error {
+pub(crate) fn too_large(name: &str, size: usize) -> Error {
     Error::rejected(format!(
         "cannot write {name}: its size is about {} KiB, but DynamoDB allows 400 KiB; leave it out with `exclude`, or \
          make it smaller at the source",
@@ -141,7 +141,7 @@ pub fn too_large(name: &str, size: usize) -> Error {
 
 /// Returns the error for an item that does not fit an index of the destination's table. The source can hold such an
 /// item if the item is older than the index: DynamoDB keeps such items, and leaves them out of the new index.
-pub fn index_mismatch(name: &str, wanted: Option<&IndexMismatch>) -> Error {
+pub(crate) fn index_mismatch(name: &str, wanted: Option<&IndexMismatch>) -> Error {
     let index = match wanted {
         Some(found) => format!("index {} does not accept its value of `{}`", found.index, found.attribute),
         None => "an index does not accept the item".to_owned(),
@@ -154,7 +154,7 @@ pub fn index_mismatch(name: &str, wanted: Option<&IndexMismatch>) -> Error {
 
 /// Finds the first item in `actions` that a table index refuses, and returns its position. DynamoDB's error does not
 /// name that item. `wanted` says which attribute and type the index requires.
-pub fn refused(actions: &[TransactWriteItem], table: &str, wanted: &IndexMismatch) -> Option<usize> {
+pub(crate) fn refused(actions: &[TransactWriteItem], table: &str, wanted: &IndexMismatch) -> Option<usize> {
     let is_refused = |value: &AttributeValue| {
         let (kind, empty) = match value {
             AttributeValue::S(text) => ("S", text.is_empty()),

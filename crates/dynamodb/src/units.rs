@@ -12,7 +12,7 @@ use crate::layout::{
 use crate::txn::LARGEST;
 
 /// Returns the size in bytes of the DynamoDB item that stores a Teleport row; `None` if DynamoDB cannot store `key`.
-pub fn size(key: &[u8], bytes: &[u8]) -> Result<Option<usize>> {
+pub(crate) fn size(key: &[u8], bytes: &[u8]) -> Result<Option<usize>> {
     let Ok(mut item) = Keys::Teleport.attributes(key) else { return Ok(None) };
     item.extend(body::decode(bytes)?);
     Ok(Some(item.iter().map(|(name, value)| body::size(name, value)).sum()))
@@ -20,22 +20,22 @@ pub fn size(key: &[u8], bytes: &[u8]) -> Result<Option<usize>> {
 
 /// Whether a row of any backend is certain to fit into an item. A quick check: a body of up to half the size limit
 /// always fits, because the conversion adds far less than that.
-pub fn surely_fits(key: &[u8], body: &[u8]) -> bool {
+pub(crate) fn surely_fits(key: &[u8], body: &[u8]) -> bool {
     body.len() <= LARGEST / 2 && layout::can_store(key)
 }
 
 /// Whether DynamoDB accepts an item of `size` bytes.
-pub fn fits(size: usize) -> bool {
+pub(crate) fn fits(size: usize) -> bool {
     size <= LARGEST
 }
 
 /// Returns the write units for an item of `size` bytes.
-pub fn of_item(size: u64) -> u64 {
+pub(crate) fn of_item(size: u64) -> u64 {
     2 * size.div_ceil(1 << 10).max(1)
 }
 
 /// Returns the write units for `items` items with `bytes` bytes together, as if all were equally large.
-pub fn of_items(items: u64, bytes: u64) -> u64 {
+pub(crate) fn of_items(items: u64, bytes: u64) -> u64 {
     bytes.checked_div(items).map_or(0, |one| items.saturating_mul(of_item(one)))
 }
 

@@ -13,12 +13,13 @@
 //! - An *entry* is an entry that the engine adds to a checkpoint, such as "the first copy is complete".
 //!
 //! Of driftless, this crate uses only `driftless-core`. Start at `supervisor.rs`.
+#![warn(unreachable_pub)]
 
 pub mod admit;
 mod claimed_lanes;
 pub mod clock;
 pub mod diff;
-pub mod flow;
+mod flow;
 mod key_hash;
 pub mod lane;
 pub mod mode;

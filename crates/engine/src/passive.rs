@@ -11,21 +11,27 @@ use driftless_core::model::{Activity, Owner, PipelineRecord};
 
 /// Watches the sink's record of one pipeline.
 #[derive(Debug)]
-pub struct Passive {
+pub(crate) struct Passive {
     seen: Option<(Activity, Duration)>,
     takeover_after: Duration,
 }
 
 impl Passive {
     /// Creates a passive process that may claim a pipeline whose record has not changed for `takeover_after`.
-    pub fn new(takeover_after: Duration) -> Self {
+    pub(crate) fn new(takeover_after: Duration) -> Self {
         Self { seen: None, takeover_after }
     }
 
     /// Returns whether the process `owner` may claim the pipeline now. If not, another process may still own the
     /// pipeline: ask again later. `record` is the sink's record at the time `now`. With `takeover` the process never
     /// waits.
-    pub fn may_claim(&mut self, record: Option<&PipelineRecord>, owner: &Owner, takeover: bool, now: Duration) -> bool {
+    pub(crate) fn may_claim(
+        &mut self,
+        record: Option<&PipelineRecord>,
+        owner: &Owner,
+        takeover: bool,
+        now: Duration,
+    ) -> bool {
         let Some(record) = record else { return true };
         if record.owner == *owner || takeover {
             return true;

@@ -48,7 +48,7 @@ pub fn cloned(extent: &str, keys: &KeyDigest) -> PartitionId {
 }
 
 /// Returns whether a finished `clone` has recorded a digest of its keys for the scope `extent`; see [`cloned`].
-pub fn has_key_digest(lanes: &[Checkpoint], extent: &str) -> bool {
+pub(crate) fn has_key_digest(lanes: &[Checkpoint], extent: &str) -> bool {
     let scope = hashed(extent);
     entries(lanes).any(|(entry, _)| matches!(entry, CheckpointEntry::Cloned(keys) if keys.starts_with(&scope)))
 }
@@ -59,13 +59,13 @@ pub fn source(identity: &str) -> PartitionId {
 }
 
 /// Returns false if the checkpoints show that the copy came from a source other than `identity`.
-pub fn may_come_from(lanes: &[Checkpoint], identity: &str) -> bool {
+pub(crate) fn may_come_from(lanes: &[Checkpoint], identity: &str) -> bool {
     let is_recorded = entries(lanes).any(|(entry, _)| matches!(entry, CheckpointEntry::Source(_)));
     !is_recorded || lanes.iter().any(|lane| lane.names(&source(identity)))
 }
 
 /// Returns the partitions that a new generation removes from the lanes' checkpoints.
-pub fn obsolete_entries(lanes: &[Checkpoint]) -> Vec<PartitionId> {
+pub(crate) fn obsolete_entries(lanes: &[Checkpoint]) -> Vec<PartitionId> {
     let stays = |name: &PartitionId| {
         matches!(CheckpointEntry::of(name), Some(CheckpointEntry::Loaded | CheckpointEntry::Heartbeat(_)))
     };

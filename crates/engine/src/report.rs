@@ -112,7 +112,7 @@ impl LaneReport {
     }
 
     /// Reports that the process stops although the sink has not accepted the last commits.
-    pub fn gave_up(&self) {
+    pub(crate) fn gave_up(&self) {
         tracing::warn!(
             pipeline = self.pipeline,
             lane = self.lane,
@@ -143,7 +143,7 @@ fn should_log(failures: u32) -> bool {
 }
 
 /// Reports that a session has failed, and that the next one starts after `pause`.
-pub fn attempt_ended(pipeline: &str, error: &Error, failures: u32, pause: Duration) {
+pub(crate) fn attempt_ended(pipeline: &str, error: &Error, failures: u32, pause: Duration) {
     if should_log(failures) {
         tracing::warn!(
             pipeline, ?pause, %error,
@@ -161,12 +161,12 @@ pub fn objects_failed(pipeline: &str, error: &Error, failures: u32) {
 }
 
 /// Reports that `side`, the source or the destination, answers again after it was silent for the time `away`.
-pub fn answers_again(pipeline: &str, side: &str, away: Duration) {
+pub(crate) fn answers_again(pipeline: &str, side: &str, away: Duration) {
     tracing::info!(pipeline, seconds = away.as_secs(), "the {side} answers again");
 }
 
 /// Reports a gap: the source has lost changes that the sink lacks.
-pub fn gap_opened(pipeline: &str, reason: &str) {
+pub(crate) fn gap_opened(pipeline: &str, reason: &str) {
     counter!(names::GAPS, "pipeline" => pipeline.to_owned()).increment(1);
     tracing::error!(
         pipeline,
@@ -214,7 +214,7 @@ pub fn kept(pipeline: &str, kept: u64) {
 }
 
 /// Warns that the destination holds another writer's data, and that `force` allows the pipeline to overwrite it.
-pub fn written_over(pipeline: &str) {
+pub(crate) fn written_over(pipeline: &str) {
     tracing::warn!(
         pipeline,
         "the destination holds data that this pipeline did not write; `force` is set, so driftless overwrites items \
@@ -233,7 +233,7 @@ pub fn passive(pipeline: &str, owner: &str, takeover: Duration) {
 }
 
 /// Reports that the configuration has another number of lanes, and the `obstacle` to changing it now.
-pub fn lane_count(pipeline: &str, from: u16, to: u16, obstacle: Option<&Error>) {
+pub(crate) fn lane_count(pipeline: &str, from: u16, to: u16, obstacle: Option<&Error>) {
     match obstacle {
         None => tracing::warn!(pipeline, from, to, "`lanes` has changed; resyncing the replica"),
         Some(error) => tracing::warn!(pipeline, from, to, %error, "keeping the old `lanes` for now"),
@@ -246,7 +246,7 @@ pub fn claimed(pipeline: &str, epoch: u64) {
 }
 
 /// Reports that the sink has become consistent, or no longer is.
-pub fn consistency(pipeline: &str, consistent: bool) {
+pub(crate) fn consistency(pipeline: &str, consistent: bool) {
     if consistent {
         tracing::info!(pipeline, "the replica is consistent");
     } else {

@@ -26,7 +26,7 @@ pub fn pause(attempt: u32, longest: Duration) -> Duration {
 
 /// Returns the reaction to an error of one commit in a lane. `attempt` is the number of earlier retries of this commit.
 /// `longest` caps the pause.
-pub fn of_commit(fault: Fault, attempt: u32, longest: Duration) -> Reaction {
+pub(crate) fn of_commit(fault: Fault, attempt: u32, longest: Duration) -> Reaction {
     match fault {
         Fault::Transient => Reaction::Retry(pause(attempt, longest)),
         Fault::Throttled(wait) => Reaction::Retry(wait.max(pause(attempt, longest))),

@@ -122,7 +122,7 @@ impl Status {
 
     /// Sets the state to `Following` if the sink is consistent (`settled`) and has all known changes, and to
     /// `CatchingUp` otherwise.
-    pub fn set_following(&mut self, settled: bool) {
+    pub(crate) fn set_following(&mut self, settled: bool) {
         let has_all = self.lag.is_some_and(|lag| lag.is_zero()) || (!self.silence.is_zero() && self.drained);
         self.phase = if settled && has_all { Phase::Following } else { Phase::CatchingUp };
     }

@@ -28,7 +28,7 @@ const NEVER: Micros = Micros::MAX;
 
 /// Two expiry times count as equal if they differ by at most this many nanoseconds. An expiry time read from etcd may
 /// be three seconds late. In a destination, keys share leases, so a key may expire another six seconds late.
-pub const SLACK: i128 = 15_000_000_000;
+pub(crate) const SLACK: i128 = 15_000_000_000;
 
 /// A row of etcd without its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,12 +119,12 @@ pub fn near(source: Option<i128>, sink: Option<i128>, max_lag: i128) -> bool {
 /// Returns how many nanoseconds a destination's expiry time may lag behind the source's: two thirds of the lease's TTL.
 /// `granted` is that TTL, in seconds. etcd sends no event when a client renews a lease, so driftless polls the lease.
 /// Each poll happens while at least a third of the TTL is left.
-pub fn renewal_slack(granted: u32) -> i128 {
+pub(crate) fn renewal_slack(granted: u32) -> i128 {
     i128::from(granted) * 1_000_000_000 * 2 / 3
 }
 
 /// Appends `body` to `out`, with `value` in place of its own value.
-pub fn with_value(body: &[u8], value: &[u8], out: &mut Vec<u8>) -> Result<()> {
+pub(crate) fn with_value(body: &[u8], value: &[u8], out: &mut Vec<u8>) -> Result<()> {
     Body { value, ..Body::decode(body)? }.encode(out);
     Ok(())
 }

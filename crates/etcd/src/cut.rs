@@ -23,7 +23,7 @@ struct Branch {
 /// Divides the keys from `from` to `end` into at most `parts` parts, and returns the keys at which to split. `end` is
 /// exclusive; a single zero byte means unbounded. `depth` is the length of the prefix that all keys share. The callback
 /// `ask` returns the key count and the first key of a range.
-pub async fn cuts<F>(
+pub(crate) async fn cuts<F>(
     (from, end): (Vec<u8>, Vec<u8>),
     depth: usize,
     parts: usize,

@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 
 /// What an error of etcd means, for callers that treat some errors differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cause {
+pub(crate) enum Cause {
     /// The requested revision is compacted.
     Compacted,
     /// The requested revision has not happened yet.
@@ -51,7 +51,7 @@ pub enum Cause {
 }
 
 /// Finds out what an error of the client library means.
-pub fn cause(error: &ClientError) -> Cause {
+pub(crate) fn cause(error: &ClientError) -> Cause {
     match error {
         ClientError::GRpcStatus(status) => of_status(status),
         ClientError::TransportError(error) if tls(error).is_some() => Cause::Certificate,
@@ -122,7 +122,7 @@ fn tls(error: &(dyn StdError + 'static)) -> Option<String> {
 }
 
 /// Converts an error of etcd's client library to an [`Error`]. `attempt`: what driftless tried to do.
-pub fn fault(attempt: &str, error: &ClientError) -> Error {
+pub(crate) fn fault(attempt: &str, error: &ClientError) -> Error {
     let cause = cause(error);
     let (fault, what) = match cause {
         Cause::Compacted => (Fault::PositionLost, "the cluster has already compacted the requested revision"),
@@ -181,7 +181,7 @@ fn safe_text(error: &ClientError) -> Option<String> {
 }
 
 /// Returns the error for a peer that did not answer in time. `waited`: how long driftless has waited.
-pub fn timed_out(attempt: &str, waited: Duration) -> Error {
+pub(crate) fn timed_out(attempt: &str, waited: Duration) -> Error {
     Error::transient(format!("cannot {attempt}: no answer within {} ms", waited.as_millis()))
 }
 

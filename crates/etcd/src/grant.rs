@@ -43,10 +43,10 @@ const AT_ONCE: usize = 32;
 const LONGEST: i64 = 9_000_000_000;
 
 /// A bucket of expiry times, named by its end in seconds since the Unix epoch.
-pub type Bucket = i64;
+pub(crate) type Bucket = i64;
 
 /// Returns the bucket of an expiry time: rounds the time up to a multiple of [`BUCKET`] seconds.
-pub fn bucket(expires: Micros) -> Bucket {
+pub(crate) fn bucket(expires: Micros) -> Bucket {
     let whole = expires.div_euclid(BUCKET * SECOND);
     let whole = if expires.rem_euclid(BUCKET * SECOND) > 0 { whole + 1 } else { whole };
     whole * BUCKET
@@ -59,7 +59,7 @@ fn seconds(bucket: Bucket, now: Micros) -> i64 {
 }
 
 /// The leases that this process has granted at a destination.
-pub struct Grants {
+pub(crate) struct Grants {
     cluster: Cluster,
     cache: Mutex<HashMap<Bucket, Granted>>,
     /// Each lease with its intended end, and the last Raft term in which that end was confirmed.
@@ -77,32 +77,32 @@ struct Granted {
 
 impl Grants {
     /// Creates an empty set. Grants nothing yet.
-    pub fn new(cluster: &Cluster) -> Self {
+    pub(crate) fn new(cluster: &Cluster) -> Self {
         Self { cluster: cluster.clone(), cache: Mutex::default(), tracked: Mutex::default(), term: AtomicU64::new(0) }
     }
 
     /// Records the Raft term of an etcd response. From then on, leases granted in older terms get no new keys.
-    pub fn observe_term(&self, term: u64) {
+    pub(crate) fn observe_term(&self, term: u64) {
         // ORDERING: Relaxed, a number that only grows and guards nothing.
         self.term.fetch_max(term, Ordering::Relaxed);
     }
 
     /// Returns the leases whose end was last confirmed before the Raft term `term`, each with its intended end. An
     /// election may have extended them since.
-    pub fn maybe_extended(&self, term: u64) -> Vec<(i64, Bucket)> {
+    pub(crate) fn maybe_extended(&self, term: u64) -> Vec<(i64, Bucket)> {
         let tracked = self.tracked.lock();
         tracked.iter().filter(|(_, (_, seen))| *seen < term).map(|(lease, (bucket, _))| (*lease, *bucket)).collect()
     }
 
     /// Records that the lease still had its planned expiry time in the Raft term `term`.
-    pub fn confirm(&self, lease: i64, term: u64) {
+    pub(crate) fn confirm(&self, lease: i64, term: u64) {
         if let Some((_, seen)) = self.tracked.lock().get_mut(&lease) {
             *seen = (*seen).max(term);
         }
     }
 
     /// Forgets a lease that has no keys any more.
-    pub fn untrack(&self, lease: i64) {
+    pub(crate) fn untrack(&self, lease: i64) {
         self.tracked.lock().remove(&lease);
     }
 
@@ -117,7 +117,7 @@ impl Grants {
     }
 
     /// Returns a lease for each of these buckets, and grants those that are missing.
-    pub async fn leases(&self, buckets: &BTreeSet<Bucket>) -> Result<HashMap<Bucket, i64>> {
+    pub(crate) async fn leases(&self, buckets: &BTreeSet<Bucket>) -> Result<HashMap<Bucket, i64>> {
         let mut leases = HashMap::with_capacity(buckets.len());
         if buckets.is_empty() {
             return Ok(leases);
@@ -165,7 +165,7 @@ impl Grants {
     }
 
     /// Drops these leases from the cache, so that no new key uses them. Call this if etcd says that one is gone.
-    pub fn forget(&self, leases: &HashMap<Bucket, i64>) {
+    pub(crate) fn forget(&self, leases: &HashMap<Bucket, i64>) {
         self.cache.lock().retain(|bucket, granted| leases.get(bucket) != Some(&granted.lease));
     }
 }

@@ -16,32 +16,32 @@ use base64::engine::general_purpose::STANDARD;
 use driftless_core::model::Layout;
 
 /// The key prefix under which driftless keeps its own records in a destination.
-pub const OURS: &[u8] = b"/driftless/";
+pub(crate) const OURS: &[u8] = b"/driftless/";
 
 /// The range end that etcd treats as unbounded.
 const NO_END: &[u8] = b"\0";
 
 /// Converts keys to stored keys and back, for one layout and one prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Keys {
+pub(crate) struct Keys {
     layout: Layout,
     prefix: Vec<u8>,
 }
 
 impl Keys {
     /// Creates the conversion for a layout under a prefix.
-    pub fn new(layout: Layout, prefix: &[u8]) -> Self {
+    pub(crate) fn new(layout: Layout, prefix: &[u8]) -> Self {
         Self { layout, prefix: prefix.to_vec() }
     }
 
     /// Returns the layout.
-    pub fn layout(&self) -> Layout {
+    pub(crate) fn layout(&self) -> Layout {
         self.layout
     }
 
     /// Returns where a range of stored keys begins. `from`: the first key of the range; empty if the range begins with
     /// the layout's first key.
-    pub fn first(&self, from: &[u8]) -> Vec<u8> {
+    pub(crate) fn first(&self, from: &[u8]) -> Vec<u8> {
         // `.` is the smaller of the two bytes with which Teleport's keys begin.
         let from = if from.is_empty() && self.layout == Layout::Cluster { b"." } else { from };
         let stored = [&self.prefix, from].concat();
@@ -50,7 +50,7 @@ impl Keys {
 
     /// Returns where a range of stored keys ends (exclusive). `to`: the first key after the range; empty if the range
     /// includes the layout's last key.
-    pub fn end(&self, to: &[u8]) -> Vec<u8> {
+    pub(crate) fn end(&self, to: &[u8]) -> Vec<u8> {
         match (to.is_empty(), self.layout) {
             (false, _) => [&self.prefix, to].concat(),
             // Teleport's keys begin with `.` or `/`. The next byte after these two is `0`.
@@ -60,17 +60,17 @@ impl Keys {
     }
 
     /// Returns the smallest stored key that sorts after `key`.
-    pub fn next(&self, key: &[u8]) -> Vec<u8> {
+    pub(crate) fn next(&self, key: &[u8]) -> Vec<u8> {
         [&self.prefix, key, b"\0"].concat()
     }
 
     /// Returns the form in which `key` is stored.
-    pub fn stored(&self, key: &[u8]) -> Vec<u8> {
+    pub(crate) fn stored(&self, key: &[u8]) -> Vec<u8> {
         [&self.prefix, key].concat()
     }
 
     /// Returns the key without the prefix. `None` if `stored` is not of this layout, or is one of our records.
-    pub fn key<'a>(&self, stored: &'a [u8]) -> Option<&'a [u8]> {
+    pub(crate) fn key<'a>(&self, stored: &'a [u8]) -> Option<&'a [u8]> {
         if stored.starts_with(OURS) {
             return None;
         }
@@ -82,7 +82,7 @@ impl Keys {
     }
 
     /// Appends the decoded form of a stored value to `out`. If it cannot be decoded, returns false and appends nothing.
-    pub fn value(&self, stored: &[u8], out: &mut Vec<u8>) -> bool {
+    pub(crate) fn value(&self, stored: &[u8], out: &mut Vec<u8>) -> bool {
         match self.layout {
             Layout::Raw => {
                 out.extend_from_slice(stored);
@@ -101,7 +101,7 @@ impl Keys {
 
     /// Encodes a value for storage. Returns `None` for an empty value in Teleport's layout, because Teleport could not
     /// read it.
-    pub fn stored_value(&self, value: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn stored_value(&self, value: &[u8]) -> Option<Vec<u8>> {
         match self.layout {
             Layout::Raw => Some(value.to_vec()),
             Layout::Cluster if value.is_empty() => None,
@@ -111,7 +111,7 @@ impl Keys {
 }
 
 /// Returns the end (exclusive) of the range of keys that begin with `prefix`: `abc` gives `abd`, `a\xff` gives `b`.
-pub fn after_all(prefix: &[u8]) -> Vec<u8> {
+pub(crate) fn after_all(prefix: &[u8]) -> Vec<u8> {
     match prefix.iter().rposition(|&byte| byte < 0xff) {
         None => NO_END.to_vec(),
         Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),

@@ -30,11 +30,11 @@ const LATE: i64 = 2;
 
 /// The newest Raft term for which the keys were repaired. Each election begins a new term.
 #[derive(Debug, Default)]
-pub struct RepairedTerm(AtomicU64);
+pub(crate) struct RepairedTerm(AtomicU64);
 
 impl RepairedTerm {
     /// Returns true to the first caller that passes a new Raft term. That caller must repair the leases.
-    pub fn begin(&self, term: u64) -> bool {
+    pub(crate) fn begin(&self, term: u64) -> bool {
         // ORDERING: Relaxed, it only picks one of several callers.
         self.0.fetch_max(term, Ordering::Relaxed) < term
     }
@@ -58,7 +58,13 @@ impl Drop for RetryGuard<'_> {
 
 /// Corrects the expiry of all keys whose leases were extended by an election. `term`: the newest known Raft term.
 /// Writes only while the conditions in `fence` hold, that is, while this process owns the lane.
-pub async fn repair_all(cluster: &Cluster, grants: &Grants, repaired: &RepairedTerm, fence: &[Compare], term: u64) {
+pub(crate) async fn repair_all(
+    cluster: &Cluster,
+    grants: &Grants,
+    repaired: &RepairedTerm,
+    fence: &[Compare],
+    term: u64,
+) {
     let mut guard = RetryGuard { repaired, term, done: false };
     let repairs = stream::iter(grants.maybe_extended(term)).map(|old| repair_lease(cluster, grants, fence, term, old));
     match repairs.buffer_unordered(AT_ONCE).try_fold(0, |sum, moved| async move { Ok(sum + moved) }).await {

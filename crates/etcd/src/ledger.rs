@@ -32,7 +32,7 @@ use crate::layout::OURS;
 /// LIMIT: how many keys (slots) store a lane's positions. With fewer slots, a commit would rewrite more unchanged
 /// positions. With more slots, a commit could need more operations: one for each changed slot. By default, etcd allows
 /// 128 operations per transaction.
-pub const SLOTS: usize = 8;
+pub(crate) const SLOTS: usize = 8;
 
 /// The record of a claimed lane.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -57,7 +57,7 @@ pub struct Own {
 
 /// Builds the keys of a pipeline's records.
 #[derive(Clone, Debug)]
-pub struct Names {
+pub(crate) struct Names {
     name: String,
 }
 
@@ -68,39 +68,39 @@ pub struct LaneNames {
 }
 
 /// Returns the key prefix of all pipeline records.
-pub fn pipelines() -> Vec<u8> {
+pub(crate) fn pipelines() -> Vec<u8> {
     under("pipeline/")
 }
 
 /// Returns the key of the control record of the data under `prefix`.
-pub fn control(prefix: &str) -> Vec<u8> {
+pub(crate) fn control(prefix: &str) -> Vec<u8> {
     under(&format!("control/{prefix}"))
 }
 
 impl Names {
     /// Builds the keys of this pipeline.
-    pub fn new(pipeline: &PipelineId) -> Self {
+    pub(crate) fn new(pipeline: &PipelineId) -> Self {
         // Ordinary pipeline names need no escaping.
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         let escape = |c: char| if plain(c) { c.to_string() } else { format!("%{:X}", u32::from(c)) };
         Self { name: pipeline.as_str().chars().map(escape).collect() }
     }
 
-    pub fn pipeline(&self) -> Vec<u8> {
+    pub(crate) fn pipeline(&self) -> Vec<u8> {
         under(&format!("pipeline/{}", self.name))
     }
 
     /// Returns the common prefix of the keys of all lanes.
-    pub fn lanes(&self) -> Vec<u8> {
+    pub(crate) fn lanes(&self) -> Vec<u8> {
         under(&format!("lane/{}/", self.name))
     }
 
-    pub fn lane(&self, floor: u64, lane: u16) -> LaneNames {
+    pub(crate) fn lane(&self, floor: u64, lane: u16) -> LaneNames {
         LaneNames { root: format!("lane/{}/{floor}/{lane}/", self.name) }
     }
 
     /// Decodes a pipeline's record from the row of its manifest, and the `rows` of its lanes.
-    pub fn read(&self, manifest: &PbKeyValue, rows: &[PbKeyValue]) -> Result<StoredPipeline<Own>> {
+    pub(crate) fn read(&self, manifest: &PbKeyValue, rows: &[PbKeyValue]) -> Result<StoredPipeline<Own>> {
         let mut record = PipelineRecord::from_manifest(&manifest.value)?;
         for (number, lane) in (0..).zip(&mut record.lanes) {
             let names = self.lane(record.floor, number);
@@ -175,12 +175,12 @@ impl StoredLane {
 }
 
 /// Encodes a number as it is stored: as decimal text.
-pub fn text(number: u64) -> Vec<u8> {
+pub(crate) fn text(number: u64) -> Vec<u8> {
     number.to_string().into_bytes()
 }
 
 /// Encodes the positions of one slot. Returns `None` if no partition of the checkpoint is in it.
-pub fn slot(checkpoint: &Checkpoint, slot: usize) -> Result<Option<Vec<u8>>> {
+pub(crate) fn slot(checkpoint: &Checkpoint, slot: usize) -> Result<Option<Vec<u8>>> {
     let inside = checkpoint.iter().filter(|(partition, _)| slot_of(partition, SLOTS) == slot);
     let inside: BTreeMap<_, _> = inside.map(|(partition, at)| (partition.as_str(), at.to_string())).collect();
     if inside.is_empty() {
@@ -191,7 +191,7 @@ pub fn slot(checkpoint: &Checkpoint, slot: usize) -> Result<Option<Vec<u8>>> {
 }
 
 /// Returns the slots that store the positions of these partitions.
-pub fn slots<'a>(partitions: impl IntoIterator<Item = &'a PartitionId>) -> BTreeSet<usize> {
+pub(crate) fn slots<'a>(partitions: impl IntoIterator<Item = &'a PartitionId>) -> BTreeSet<usize> {
     partitions.into_iter().map(|partition| slot_of(partition, SLOTS)).collect()
 }
 

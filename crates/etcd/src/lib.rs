@@ -24,6 +24,7 @@
 //! driftless only reads a source: it never grants, keeps alive or revokes a lease there.
 //!
 //! Of driftless, this crate uses only `driftless-core`. Start at [`REGISTRATION`].
+#![warn(unreachable_pub)]
 
 pub mod body;
 pub mod check;

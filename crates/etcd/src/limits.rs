@@ -35,11 +35,11 @@ const OP_OVERHEAD: usize = 40;
 /// driftless assumes that the size is not the cause.
 const MIN_OVERSIZED_ITEM: usize = 64 << 10;
 /// LIMIT: concurrent commits of a lane. The cluster receives the next commit while it writes the previous one to disk.
-pub const IN_FLIGHT: usize = 2;
+pub(crate) const IN_FLIGHT: usize = 2;
 
 /// How much one transaction may hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TxnSize {
+pub(crate) struct TxnSize {
     /// The number of operations.
     pub ops: usize,
     /// The size of the request in bytes.
@@ -48,7 +48,7 @@ pub struct TxnSize {
 
 /// The limits of a cluster, as far as they are known.
 #[derive(Debug, Default)]
-pub struct MeasuredLimits {
+pub(crate) struct MeasuredLimits {
     max_txn: Mutex<Option<TxnSize>>,
     /// The size of the largest item that the cluster accepts, without the prefix.
     pub largest: Largest,
@@ -56,7 +56,7 @@ pub struct MeasuredLimits {
 
 impl MeasuredLimits {
     /// Starts with the limits that `options` imply. A raw item may have any size, until the cluster refuses one.
-    pub fn new(options: &Options) -> Self {
+    pub(crate) fn new(options: &Options) -> Self {
         let limits = Self::default();
         if let Some(bytes) = options.max_message.or((options.layout == Layout::Cluster).then_some(ETCD_DEFAULT.bytes)) {
             limits.largest.limit(bytes.saturating_sub(options.prefix.len()).max(MIN_OVERSIZED_ITEM));
@@ -65,12 +65,12 @@ impl MeasuredLimits {
     }
 
     /// Returns the measured limits, or etcd's defaults if they were not measured.
-    pub fn max_txn(&self) -> TxnSize {
+    pub(crate) fn max_txn(&self) -> TxnSize {
         self.max_txn.lock().unwrap_or(ETCD_DEFAULT)
     }
 
     /// Measures the limits, unless they are known.
-    pub async fn learn(&self, cluster: &Cluster) -> Result<()> {
+    pub(crate) async fn learn(&self, cluster: &Cluster) -> Result<()> {
         if self.max_txn.lock().is_some() {
             return Ok(());
         }
@@ -90,7 +90,7 @@ impl MeasuredLimits {
 
     /// Lowers the item size limit after the cluster refused a single item of `item` bytes. If the item is too small to
     /// be the cause, changes nothing and returns false.
-    pub fn refused(&self, item: usize) -> bool {
+    pub(crate) fn refused(&self, item: usize) -> bool {
         let is_oversized = item >= MIN_OVERSIZED_ITEM;
         if is_oversized {
             self.largest.limit(item - 1);
@@ -101,7 +101,7 @@ impl MeasuredLimits {
     /// Lowers the limits after the cluster refused a commit of `txn_size` as too large. This happens if etcd was
     /// restarted with lower limits. If the commit had too many operations (`too_many`), driftless measures the limits
     /// again. Otherwise the byte limit drops to half the size of the commit.
-    pub fn shrink(&self, too_many: bool, txn_size: TxnSize) {
+    pub(crate) fn shrink(&self, too_many: bool, txn_size: TxnSize) {
         let known = self.max_txn();
         *self.max_txn.lock() = match too_many {
             true => None,
@@ -111,7 +111,7 @@ impl MeasuredLimits {
 }
 
 /// Returns the size of an item as it is stored, without the prefix, in bytes.
-pub fn stored(layout: Layout, key: &[u8], value: &[u8]) -> usize {
+pub(crate) fn stored(layout: Layout, key: &[u8], value: &[u8]) -> usize {
     // Base64 turns three bytes into four.
     let value = if layout == Layout::Cluster { value.len().div_ceil(3) * 4 } else { value.len() };
     key.len() + value
@@ -119,7 +119,7 @@ pub fn stored(layout: Layout, key: &[u8], value: &[u8]) -> usize {
 
 /// Returns how many of the source's changes one commit can take. `prefix`: the length of the prefix. `most_bytes`: the
 /// configured limit for a request.
-pub fn limits(max_txn: TxnSize, layout: Layout, prefix: usize, most_bytes: Option<usize>) -> Limits {
+pub(crate) fn limits(max_txn: TxnSize, layout: Layout, prefix: usize, most_bytes: Option<usize>) -> Limits {
     let changes = max_txn.ops.saturating_sub(RECORD_OPS).max(1);
     let bytes = most_bytes.map_or(max_txn.bytes, |most| max_txn.bytes.min(most));
     let bytes = bytes.saturating_sub(RECORD + changes * (prefix + OP_OVERHEAD));

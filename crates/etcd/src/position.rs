@@ -9,29 +9,29 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Micros, PartitionId, Position};
 
 /// Returns the partition of the cluster with this identity.
-pub fn partition(cluster: u64) -> PartitionId {
+pub(crate) fn partition(cluster: u64) -> PartitionId {
     PartitionId::new(format!("etcd/{cluster:016x}"))
 }
 
 /// Returns the position after a revision.
-pub fn position(revision: i64) -> Position {
+pub(crate) fn position(revision: i64) -> Position {
     Position::at(format!("{revision:019}"))
 }
 
 /// Returns the position of a lease renewal that was read at the time `at`. It sorts between `revision` and the next
 /// revision.
-pub fn between(revision: i64, at: Micros) -> Position {
+pub(crate) fn between(revision: i64, at: Micros) -> Position {
     Position::at(format!("{revision:019}+{at:019}"))
 }
 
 /// If `position` belongs to a lease renewal (see [`between`]), returns its time part. Otherwise returns 0.
-pub fn time(position: &Position) -> Micros {
+pub(crate) fn time(position: &Position) -> Micros {
     let text = position.boundary().and_then(|text| std::str::from_utf8(text).ok());
     text.and_then(|text| text.split_once('+')).and_then(|(_, at)| at.parse().ok()).unwrap_or(0)
 }
 
 /// Returns the revision of a position; 0 at the start.
-pub fn revision(position: &Position) -> Result<i64> {
+pub(crate) fn revision(position: &Position) -> Result<i64> {
     let broken = || Error::corrupt("cannot read a position of an etcd cluster: it is not a revision");
     let text = position.boundary().ok_or_else(broken)?;
     if text.is_empty() {

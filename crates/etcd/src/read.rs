@@ -57,7 +57,7 @@ struct Estimates {
 impl Cluster {
     /// Asks the cluster for its id. The id may have changed since driftless connected, because another cluster may have
     /// taken over the address.
-    pub async fn current_id(&self) -> Result<u64> {
+    pub(crate) async fn current_id(&self) -> Result<u64> {
         KeyReader::new(self).newest().await.map(|(cluster, _)| cluster)
     }
 }

@@ -23,7 +23,7 @@ const STREAM_WINDOW: u32 = 2 << 20;
 const MAX_FILE: u64 = 4 << 20;
 
 /// Returns the endpoint of each peer, in the order of the configuration.
-pub fn endpoints(options: &Options) -> Result<Vec<Endpoint>> {
+pub(crate) fn endpoints(options: &Options) -> Result<Vec<Endpoint>> {
     let tls = options.peers.iter().any(|peer| peer.starts_with("https:"));
     let tls = tls.then(|| Ok::<_, Error>((settings(options)?, Arc::new(verifier(options)?)))).transpose()?;
     options.peers.iter().map(|peer| endpoint(peer, options, tls.as_ref())).collect()
@@ -66,7 +66,7 @@ fn verifier(options: &Options) -> Result<Verifier> {
 }
 
 /// Reads one of the small files that the configuration names. `key`: the configuration key that names it.
-pub fn read(key: &str, path: &Path) -> Result<Vec<u8>> {
+pub(crate) fn read(key: &str, path: &Path) -> Result<Vec<u8>> {
     use std::io::Read as _;
     let failed = |error: std::io::Error| Error::config(format!("cannot read {key} {}", path.display())).because(error);
     let mut bytes = Vec::new();

@@ -22,7 +22,7 @@ enum KeyWrite<'a> {
 }
 
 /// The changes of a commit, folded so that there is at most one per key.
-pub struct Folded<'a> {
+pub(crate) struct Folded<'a> {
     keys: &'a Keys,
     /// Stored keys, each with what happens to it.
     rows: Vec<(Vec<u8>, KeyWrite<'a>)>,
@@ -35,7 +35,7 @@ pub struct Folded<'a> {
 impl<'a> Folded<'a> {
     /// Folds the changes of a commit to at most one per key. `now`: the time of the write, which decides what has
     /// expired.
-    pub fn of(changes: &'a Changes, keys: &'a Keys, now: Micros) -> Result<Self> {
+    pub(crate) fn of(changes: &'a Changes, keys: &'a Keys, now: Micros) -> Result<Self> {
         let mut folded = Self { keys, rows: Vec::new(), clears: false, buckets: BTreeSet::new() };
         let mut index: HashMap<&[u8], usize> = HashMap::with_capacity(changes.len());
         for row in changes.iter() {
@@ -67,20 +67,25 @@ impl<'a> Folded<'a> {
 
     /// Returns an upper bound for the number of operations that the changes need. If the commit clears the destination,
     /// this includes the range deletes between the written keys.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         let puts = self.rows.iter().filter(|(_, what)| *what != KeyWrite::Delete).count();
         if self.clears { 2 * puts + 1 } else { self.rows.len() }
     }
 
     /// Returns the operation that deletes all keys of the layout, for a separate transaction before the commit.
-    pub fn clear(&self) -> TxnOp {
+    pub(crate) fn clear(&self) -> TxnOp {
         let (from, end) = (self.keys.first(b""), self.keys.end(b""));
         TxnOp::delete(from, Some(DeleteOptions::new().with_range(end)))
     }
 
     /// Appends the operations to `out`. `leases` has a lease for each bucket. `cleared`: a separate transaction has
     /// already deleted all keys.
-    pub fn operations(mut self, leases: &HashMap<Bucket, i64>, cleared: bool, out: &mut Vec<TxnOp>) -> Result<()> {
+    pub(crate) fn operations(
+        mut self,
+        leases: &HashMap<Bucket, i64>,
+        cleared: bool,
+        out: &mut Vec<TxnOp>,
+    ) -> Result<()> {
         if self.clears {
             self.rows.retain(|(_, what)| *what != KeyWrite::Delete);
             if !cleared {

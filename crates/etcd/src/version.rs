@@ -14,11 +14,11 @@ pub struct Version {
 }
 
 /// The oldest supported version: it splits large watch answers into fragments, and lets every user ask about leases.
-pub const OLDEST: Version = Version::new(3, 4, 0);
+pub(crate) const OLDEST: Version = Version::new(3, 4, 0);
 
 /// The oldest version in which only the role `root` may read a member's status. The restriction exists in 3.5.28 to
 /// 3.5.31, and in 3.6.0 to 3.6.11 (etcd#21663).
-pub const STATUS_ROOT_ONLY: Version = Version::new(3, 5, 28);
+pub(crate) const STATUS_ROOT_ONLY: Version = Version::new(3, 5, 28);
 
 impl Version {
     /// Creates the version `major.minor.patch`.
@@ -45,17 +45,17 @@ impl Version {
 
     /// Returns whether progress notifications are reliable: a notification for revision N follows all events up to N.
     /// Then a stream can continue from N. Older servers could send the notification ahead of those events.
-    pub fn progress_is_in_order(self) -> bool {
+    pub(crate) fn progress_is_in_order(self) -> bool {
         self.has(PROGRESS)
     }
 
     /// Returns whether a new watch gets progress notifications even if its keys do not change.
-    pub fn notifies_idle_watches(self) -> bool {
+    pub(crate) fn notifies_idle_watches(self) -> bool {
         self.has(QUIET)
     }
 
     /// Returns the watch defects of this version, each as a sentence.
-    pub fn defects(self) -> impl Iterator<Item = &'static str> {
+    pub(crate) fn defects(self) -> impl Iterator<Item = &'static str> {
         DEFECTS.iter().filter(move |(fixed, _)| !self.has(fixed)).map(|(_, what)| *what)
     }
 }

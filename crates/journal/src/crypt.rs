@@ -28,7 +28,7 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use driftless_core::error::{Error, Result};
 
 /// Bytes that encryption adds to a payload.
-pub const TAG: usize = 16;
+pub(crate) const TAG: usize = 16;
 /// Length of a key, in bytes.
 pub const KEY: usize = 32;
 

@@ -44,20 +44,20 @@ use driftless_core::model::Micros;
 use crate::codec::{put, take};
 
 /// The version of the format that this program writes, and the only one that it can read.
-pub const VERSION: u16 = 1;
+pub(crate) const VERSION: u16 = 1;
 const MAGIC: &[u8; 8] = b"driftjnl";
 const MARK: &[u8; 4] = b"dlf1";
 /// How many bytes of a segment's head come before the lineage.
-pub const FIXED: usize = 76;
+pub(crate) const FIXED: usize = 76;
 /// Size of a frame's head in bytes. The payload follows it.
-pub const FRAME: usize = 56;
+pub(crate) const FRAME: usize = 56;
 /// LIMIT: the longest lineage, in bytes. A lineage is the name of the source's backend; real names are much shorter.
-pub const LINEAGE_MAX: usize = 4096;
+pub(crate) const LINEAGE_MAX: usize = 4096;
 /// LIMIT: a frame's largest uncompressed size, in bytes. One change may take at most half of this size, so PostgreSQL's
 /// largest values (1 GB) do not fit.
-pub const RECORDS_MAX: usize = 1 << 30;
+pub(crate) const RECORDS_MAX: usize = 1 << 30;
 /// LIMIT: bytes of a frame's payload in the file. Encryption adds a few bytes to the records.
-pub const PAYLOAD_MAX: usize = RECORDS_MAX + (1 << 20);
+pub(crate) const PAYLOAD_MAX: usize = RECORDS_MAX + (1 << 20);
 
 const ENCRYPTED: u16 = 1;
 const PACKED: u32 = 1;
@@ -67,7 +67,7 @@ pub type Salt = [u8; 16];
 
 /// The header of a segment file, which comes before the frames.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SegmentHead {
+pub(crate) struct SegmentHead {
     /// What the journal was captured from: the name of the source's backend. All segments of a folder have the same
     /// lineage.
     pub lineage: String,
@@ -85,7 +85,7 @@ pub struct SegmentHead {
 
 /// Why the head of a segment cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BadHead {
+pub(crate) enum BadHead {
     /// The file ends inside the head.
     Short,
     /// The bytes are not what was written.
@@ -99,7 +99,7 @@ impl SegmentHead {
     ///
     /// # Errors
     /// Config, when the lineage is too long.
-    pub fn encode(&self) -> Result<Vec<u8>> {
+    pub(crate) fn encode(&self) -> Result<Vec<u8>> {
         if self.lineage.len() > LINEAGE_MAX {
             return Err(Error::config(format!(
                 "cannot begin a journal: the name of its source is longer than {LINEAGE_MAX} bytes"
@@ -121,7 +121,7 @@ impl SegmentHead {
     ///
     /// # Errors
     /// What is wrong with the head.
-    pub fn decode(bytes: &[u8]) -> Result<(Self, usize), BadHead> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<(Self, usize), BadHead> {
         type Fields = ([u8; 8], u16, u16, u32, u64, Micros, u64, Salt, Salt, u32);
         let mut fixed = bytes.get(..FIXED).ok_or(BadHead::Short)?;
         let (magic, version, flags, length, first, made, key, salt, previous, sum) =
@@ -150,7 +150,7 @@ impl SegmentHead {
 
 /// The header of a frame, which comes before the payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct FrameHead {
+pub(crate) struct FrameHead {
     /// Size of the payload in the file, in bytes.
     pub length: u32,
     /// Size of the records after decryption and unpacking, in bytes.
@@ -171,7 +171,7 @@ pub struct FrameHead {
 
 impl FrameHead {
     /// Returns the part of the head that encryption authenticates: all but the checksums.
-    pub fn sealed_part(&self) -> [u8; FRAME - 8] {
+    pub(crate) fn sealed_part(&self) -> [u8; FRAME - 8] {
         let mut out = [0; FRAME - 8];
         let flags = u32::from(self.packed) * PACKED;
         let Self { length, records, sequence, settled, earliest, latest, .. } = *self;
@@ -180,7 +180,7 @@ impl FrameHead {
     }
 
     /// Returns the bytes of the head for a segment with this `salt`.
-    pub fn encode(&self, salt: &Salt) -> [u8; FRAME] {
+    pub(crate) fn encode(&self, salt: &Salt) -> [u8; FRAME] {
         let mut out = [0; FRAME];
         out[..FRAME - 8].copy_from_slice(&self.sealed_part());
         out[FRAME - 8..FRAME - 4].copy_from_slice(&self.sum.to_le_bytes());
@@ -191,7 +191,7 @@ impl FrameHead {
 
     /// Decodes the head at the beginning of `bytes`. Returns `None` if no frame of a segment with this `salt` begins
     /// there.
-    pub fn decode(bytes: &[u8], salt: &Salt) -> Option<Self> {
+    pub(crate) fn decode(bytes: &[u8], salt: &Salt) -> Option<Self> {
         let bytes = bytes.get(..FRAME)?;
         // Compare the first four bytes before the checksum: that keeps a byte-by-byte search for frames cheap.
         if !bytes.starts_with(MARK) || bytes[FRAME - 4..] != salted(salt, &bytes[..FRAME - 4]).to_le_bytes() {
@@ -207,17 +207,17 @@ impl FrameHead {
 }
 
 /// Returns the CRC-32C of `salt` and `bytes`, which is the checksum of `bytes` in a segment with this salt.
-pub fn salted(salt: &Salt, bytes: &[u8]) -> u32 {
+pub(crate) fn salted(salt: &Salt, bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(salt), bytes)
 }
 
 /// Returns the file name of the segment whose first frame is `first`. The names sort in the order of the segments.
-pub fn segment_name(first: u64) -> String {
+pub(crate) fn segment_name(first: u64) -> String {
     format!("{first:020}.segment")
 }
 
 /// Returns the sequence in the file name of a segment, or `None` if `name` belongs to another file.
-pub fn segment_first(name: &str) -> Option<u64> {
+pub(crate) fn segment_first(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".segment")?;
     let plain = digits.len() == 20 && digits.bytes().all(|b| b.is_ascii_digit());
     if plain { digits.parse().ok() } else { None }

@@ -18,6 +18,7 @@
 //! `format` defines the bytes of segments and frames, `codec` those of records, and `crypt` their encryption.
 //!
 //! Of driftless, this crate uses only `driftless-core`. Start at [`Writer`] and [`Reader`].
+#![warn(unreachable_pub)]
 
 mod back;
 pub mod check;

@@ -148,7 +148,7 @@ impl Writer {
     ///
     /// # Errors
     /// Corrupt, when the beginning of the oldest segment is damaged; Config, when the disk fails.
-    pub fn ended_before_oldest_frame(&self, partitions: Vec<PartitionId>) -> Result<Vec<PartitionId>> {
+    pub(crate) fn ended_before_oldest_frame(&self, partitions: Vec<PartitionId>) -> Result<Vec<PartitionId>> {
         let keys = self.front().options.keys.clone();
         let disk = std::sync::Arc::clone(&self.back().disk);
         let Some(oldest) = segments(&*disk)?.first().copied() else { return Ok(Vec::new()) };

@@ -28,7 +28,7 @@ impl Reader {
     /// # Errors
     /// PositionLost, when the frame was removed or is not written yet; Corrupt, when anything on the way to it is
     /// damaged.
-    pub fn at_sequence(disk: Arc<dyn Disk>, keys: Keys, sequence: u64) -> Result<Self> {
+    pub(crate) fn at_sequence(disk: Arc<dyn Disk>, keys: Keys, sequence: u64) -> Result<Self> {
         let all = segments(&*disk)?;
         let first = all.iter().rev().find(|first| **first <= sequence);
         let lost = |why: String| Error::position_lost(why).during(format!("read the journal from frame {sequence}"));
@@ -101,7 +101,7 @@ impl Reader {
     /// # Errors
     /// PositionLost, when the journal does not reach back to `from`, or ends before it; Corrupt, when anything on the
     /// way there is damaged.
-    pub fn at_checkpoint(disk: Arc<dyn Disk>, keys: Keys, from: &Checkpoint) -> Result<Self> {
+    pub(crate) fn at_checkpoint(disk: Arc<dyn Disk>, keys: Keys, from: &Checkpoint) -> Result<Self> {
         let from = from.tail();
         let lost = |what: &str| Error::position_lost(format!("cannot read the journal from {from}: {what}"));
         let end = end_of(&disk, &keys)?.reached;

@@ -56,12 +56,12 @@ impl Writer {
     }
 
     /// Returns how many bytes are being written to the disk.
-    pub fn under_way(&self) -> usize {
+    pub(crate) fn under_way(&self) -> usize {
         self.front().under_way
     }
 
     /// Sets whether the disk is faster than compression. If so, the writer does not compress full frames.
-    pub fn disk_is_quick(&self, quick: bool) {
+    pub(crate) fn disk_is_quick(&self, quick: bool) {
         self.front().quick = quick;
     }
 
@@ -95,7 +95,7 @@ impl Writer {
     ///
     /// # Errors
     /// Transient, when the write buffer is full; Config, after the disk failed.
-    pub fn begin_snapshot(&self, head: &Checkpoint, now: Micros) -> Result<u64> {
+    pub(crate) fn begin_snapshot(&self, head: &Checkpoint, now: Micros) -> Result<u64> {
         let mut front = self.front();
         let snapshot = front.state.last_snapshot + 1;
         front.note(&Note::Began { snapshot, at: now, head: head.clone() }, now)?;
@@ -106,7 +106,7 @@ impl Writer {
     ///
     /// # Errors
     /// As [`Writer::append`]. Also Transient, when this snapshot was given up: begin another one.
-    pub fn append_page(&self, snapshot: u64, batch: &Batch, now: Micros) -> Result<u64> {
+    pub(crate) fn append_page(&self, snapshot: u64, batch: &Batch, now: Micros) -> Result<u64> {
         self.front().page(snapshot, batch, now)
     }
 
@@ -115,7 +115,7 @@ impl Writer {
     ///
     /// # Errors
     /// As [`Writer::append_page`]. Also Transient, when the journal has not reached `head` yet.
-    pub fn end_snapshot(&self, snapshot: u64, head: &Checkpoint, whole: bool, now: Micros) -> Result<u64> {
+    pub(crate) fn end_snapshot(&self, snapshot: u64, head: &Checkpoint, whole: bool, now: Micros) -> Result<u64> {
         let mut front = self.front();
         front.require_open_snapshot(snapshot)?;
         if whole && !front.state.reached.covers_open_partitions(head) {
@@ -127,7 +127,7 @@ impl Writer {
 
     /// Gives up the snapshot that is being written. Returns whether there was one. Writes no record, so it works on a
     /// full disk: a snapshot without an end record counts as given up.
-    pub fn give_up_snapshot(&self) -> bool {
+    pub(crate) fn give_up_snapshot(&self) -> bool {
         self.front().give_up()
     }
 

@@ -19,6 +19,7 @@
 //! Decision 0025 says why it is built this way.
 //!
 //! Of driftless, this crate uses only `driftless-core`. Start at [`REGISTRATION`].
+#![warn(unreachable_pub)]
 
 mod admin;
 mod client;

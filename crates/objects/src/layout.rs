@@ -6,7 +6,7 @@
 pub const UNFINISHED: &str = ".driftless";
 
 /// The symbolic link to the newest audit log file.
-pub const LINK: &str = "events.log";
+pub(crate) const LINK: &str = "events.log";
 
 /// What a bucket or folder holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,7 +28,7 @@ impl Layout {
         [("recordings", Self::Recordings), ("athena", Self::Athena), ("audit_log", Self::AuditLog), ("raw", Self::Raw)];
 
     /// Returns whether the folder `name` can hold objects of this layout. `name` has no slash at its end.
-    pub fn has_folder(self, name: &str) -> bool {
+    pub(crate) fn has_folder(self, name: &str) -> bool {
         match self {
             // Recordings are never in a subfolder. Teleport uses subfolders for its unfinished uploads.
             Self::Recordings => false,
@@ -61,7 +61,7 @@ impl Layout {
 }
 
 /// Returns whether every store can hold an object of this name. A name such as `../a` could escape from a folder.
-pub fn is_portable(name: &str) -> bool {
+pub(crate) fn is_portable(name: &str) -> bool {
     let is_plain = |part: &str| !matches!(part, "" | "." | "..") && part.len() <= 255;
     name.split('/').all(is_plain) && !name.contains(|c: char| c.is_control())
 }
@@ -73,12 +73,12 @@ pub fn is_session(text: &str) -> bool {
 }
 
 /// Returns the name in Azure of an object of [`Layout::Recordings`]: a recording has no `.tar` there.
-pub fn in_azure(name: &str) -> &str {
+pub(crate) fn in_azure(name: &str) -> &str {
     name.strip_suffix(".tar").filter(|session| !session.contains('.')).unwrap_or(name)
 }
 
 /// Converts a name in Azure back to the name in other stores. The inverse of [`in_azure`].
-pub fn from_azure(name: &str) -> String {
+pub(crate) fn from_azure(name: &str) -> String {
     if name.contains('.') { name.to_owned() } else { format!("{name}.tar") }
 }
 

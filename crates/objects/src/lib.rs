@@ -10,6 +10,7 @@
 //! copy, and `transfer.rs` copies one object. `log.rs` copies audit log files, the only objects that grow.
 //!
 //! Of driftless, this crate uses only `driftless-core` and `driftless-aws`.
+#![warn(unreachable_pub)]
 
 #[cfg(feature = "buckets")]
 pub mod bucket;

@@ -15,10 +15,10 @@ use crate::shape::{Column, Constraint, Index, Shape, Shapes};
 use crate::wire::frames::EPOCH_MICROS;
 
 /// The name of the table in which Teleport stores audit events.
-pub const EVENTS: &str = "public.events";
+pub(crate) const EVENTS: &str = "public.events";
 /// The table in which Teleport records the schema version of [`EVENTS`]. Without this table, Teleport tries to create
 /// [`EVENTS`] a second time, and fails to start.
-pub const VERSIONS: &str = "public.audit_version";
+pub(crate) const VERSIONS: &str = "public.audit_version";
 
 /// Teleport's UUID namespace for hashing a session id that is not itself a UUID.
 const SESSION_NAMESPACE: Uuid = Uuid::from_u128(0xe481_e221_77b0_4b9e_be98_bc2e_486b_751b);
@@ -36,7 +36,7 @@ const COLUMNS: [(&str, u32, &str, &str); 6] = [
 ];
 
 /// Returns the definition of table `events` as Teleport creates it in schema version 1.
-pub fn shape() -> Shape {
+pub(crate) fn shape() -> Shape {
     let columns = (1..).zip(COLUMNS).map(|(number, (name, type_oid, type_name, output))| Column {
         default: (name == "creation_time").then(|| "now()".into()),
         ..Column::built_in(number, name, type_oid, type_name, output)

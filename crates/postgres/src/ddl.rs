@@ -16,7 +16,7 @@ pub(crate) use super::name::quoted as quote;
 use crate::shape::{Column, Identity, Sequence, Shape, UserType, UserTypeKind};
 
 /// Quotes the name of a table, or of another object in a schema, for SQL: `"schema"."name"`.
-pub fn qualified(schema: &str, name: &str) -> String {
+pub(crate) fn qualified(schema: &str, name: &str) -> String {
     format!("{}.{}", quote(schema), quote(name))
 }
 
@@ -115,7 +115,7 @@ pub fn teleport_version(schema: &str) -> Vec<String> {
 }
 
 /// Returns the statements that create `table`, in which Teleport records its schema version, and insert `version`.
-pub fn version_table(table: &str, version: u32) -> Vec<String> {
+pub(crate) fn version_table(table: &str, version: u32) -> Vec<String> {
     vec![
         format!(
             "create table if not exists {table} (version integer primary key check (version > 0), \

@@ -34,7 +34,7 @@ use uuid::Uuid;
 use crate::shape::{Shape, UserTypeKind};
 
 /// Returns the fingerprint of a table. `shape` must have just been read from the table's server.
-pub fn of(shape: &Shape) -> String {
+pub(crate) fn of(shape: &Shape) -> String {
     let mut columns: Vec<String> = Vec::new();
     for column in &shape.columns {
         let attnum = usize::try_from(column.number).unwrap_or_default();
@@ -71,7 +71,7 @@ fn precedes(first: u32, second: u32) -> bool {
 
 /// Whether the stream contains every row change made between the fingerprints `before` and `now`, see
 /// [`driftless_core::store::Stamp::is_continuous`].
-pub fn is_gapless(before: &str, now: &str) -> bool {
+pub(crate) fn is_gapless(before: &str, now: &str) -> bool {
     let differs = |letter: &str, differs: fn(&str, &str) -> bool| match (part(before, letter), part(now, letter)) {
         (Some(before), Some(now)) => differs(before, now),
         _ => false,

@@ -130,7 +130,7 @@ impl Kv {
     ///
     /// # Errors
     /// Corrupt if `body` is not a row of `kv`.
-    pub fn to_binary(&self, body: &[u8], out: &mut Vec<u8>) -> Result<()> {
+    pub(crate) fn to_binary(self, body: &[u8], out: &mut Vec<u8>) -> Result<()> {
         rowcodec::begin(out, 4);
         for (index, value) in Columns::expect(body, 4)?.enumerate() {
             let value = value?;

@@ -11,6 +11,7 @@
 //! - [`sink`] receives a stream, through one `writer` per lane. A lane gets a fixed share of the keys.
 //!
 //! Of driftless, this crate uses only `driftless-core`. Start at [`REGISTRATION`].
+#![warn(unreachable_pub)]
 
 pub mod admin;
 mod audit;

@@ -47,7 +47,7 @@ impl FromStr for TableName {
 }
 
 /// Returns a name as text: `schema.name`. A part is quoted only if it could be misread without quotes.
-pub fn text(schema: &str, name: &str) -> String {
+pub(crate) fn text(schema: &str, name: &str) -> String {
     let part = |part: &str| if part.contains(['.', '"']) { quoted(part) } else { part.to_owned() };
     format!("{}.{}", part(schema), part(name))
 }

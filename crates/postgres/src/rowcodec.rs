@@ -137,7 +137,7 @@ pub fn push(out: &mut Vec<u8>, value: Value<'_>) {
 }
 
 /// Appends the length of `bytes`, and then `bytes`, to `out`. This is one column of a raw key, or a value in a body.
-pub fn push_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn push_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     let len = u32::try_from(bytes.len()).expect("a PostgreSQL value must be smaller than 1 GiB");
     out.extend_from_slice(&len.to_be_bytes());
     out.extend_from_slice(bytes);

@@ -16,15 +16,15 @@ use crate::conn::translate;
 use crate::name::TableName;
 
 /// Name of the virtual table of sequences. The `!` marks a virtual table, see [`Table::is_pseudo`].
-pub const TABLE: &str = "!sequences";
+pub(crate) const TABLE: &str = "!sequences";
 
 /// Returns the table of sequences.
-pub fn table() -> Arc<Table> {
+pub(crate) fn table() -> Arc<Table> {
     Arc::new(Table { name: TABLE.to_owned(), shape: Vec::new() })
 }
 
 /// The state of a sequence at a server.
-pub struct SequenceState {
+pub(crate) struct SequenceState {
     /// Name of the sequence.
     pub name: TableName,
     /// The last value that the sequence returned; `None` if it has returned none.
@@ -36,14 +36,14 @@ pub struct SequenceState {
 impl SequenceState {
     /// Returns the body of this sequence's row at a destination: last value and increment. `None` if the sequence has
     /// returned no value.
-    pub fn body(&self) -> Option<String> {
+    pub(crate) fn body(&self) -> Option<String> {
         self.last.map(|last| format!("{last} {}", self.increment))
     }
 }
 
 /// Reads the state of the sequences `names` in one statement. Leaves out sequences that do not exist or that the role
 /// may not read.
-pub async fn read_states(client: &Client, names: &[TableName]) -> Result<Vec<SequenceState>> {
+pub(crate) async fn read_states(client: &Client, names: &[TableName]) -> Result<Vec<SequenceState>> {
     const SQL: &str = "select s, t, pg_catalog.pg_sequence_last_value(o), i from (
           select u.s, u.t, c.oid::pg_catalog.regclass as o, q.seqincrement as i
           from unnest($1::text[], $2::text[]) u(s, t) join pg_catalog.pg_namespace n on n.nspname = u.s
@@ -68,7 +68,7 @@ pub async fn read_states(client: &Client, names: &[TableName]) -> Result<Vec<Seq
 ///
 /// # Errors
 /// Corrupt if a body is invalid.
-pub fn is_covered(source: &[u8], sink: &[u8]) -> Result<bool> {
+pub(crate) fn is_covered(source: &[u8], sink: &[u8]) -> Result<bool> {
     if sink.is_empty() {
         return Ok(true);
     }

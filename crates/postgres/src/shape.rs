@@ -287,7 +287,7 @@ impl Column {
 
     /// Returns an SQL expression for the column's text form, as the stream sends it. A plain cast to text would differ
     /// for some types: it writes a boolean as `true` instead of `t`, and removes the trailing blanks of a `char(n)`.
-    pub fn as_text(&self) -> String {
+    pub(crate) fn as_text(&self) -> String {
         format!("pg_catalog.textin({}({}))", self.output, self.plain())
     }
 
@@ -350,7 +350,7 @@ impl Shape {
     }
 
     /// Returns the table's full name, as messages show it: see [`name::text`].
-    pub fn full_name(&self) -> String {
+    pub(crate) fn full_name(&self) -> String {
         name::text(&self.schema, &self.name)
     }
 
@@ -360,12 +360,12 @@ impl Shape {
     }
 
     /// Iterates over the replicated columns, and then over the generated ones.
-    pub fn all_columns(&self) -> impl Iterator<Item = &Column> {
+    pub(crate) fn all_columns(&self) -> impl Iterator<Item = &Column> {
         self.columns.iter().chain(self.generated.iter().map(|generated| &generated.column))
     }
 
     /// Returns the generated column `name`, if the table has one.
-    pub fn generated_column(&self, name: &str) -> Option<&Generated> {
+    pub(crate) fn generated_column(&self, name: &str) -> Option<&Generated> {
         self.generated.iter().find(|generated| generated.column.name == name)
     }
 

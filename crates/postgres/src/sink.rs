@@ -5,12 +5,12 @@
 //! `inspect` neither claims a lane nor creates anything; only `claim` returns a writer. The sink never creates a
 //! database. In a table that the sink did not create, it only adds the source's new columns, and alters nothing else.
 
-pub mod build;
-pub mod claim;
-pub mod dry_run;
+pub(crate) mod build;
+pub(crate) mod claim;
+pub(crate) mod dry_run;
 pub mod forget;
-pub mod indexes;
-pub mod keepalive;
+pub(crate) mod indexes;
+pub(crate) mod keepalive;
 pub mod ledger;
 mod names;
 

@@ -62,7 +62,7 @@ impl<'a> Body<'a> {
     }
 
     /// Returns the item's expiry in nanoseconds since the Unix epoch; `None` if it never expires.
-    pub fn expires_at(&self) -> Result<Option<i128>> {
+    pub(crate) fn expires_at(&self) -> Result<Option<i128>> {
         let unreadable = |why: &str| Error::corrupt(format!("cannot read the expiry of a SQLite row: {why}"));
         match self.expires {
             ValueRef::Null => Ok(None),
@@ -132,7 +132,7 @@ pub fn value(body: &[u8]) -> Result<&[u8]> {
 }
 
 /// Appends `body` to `out`, with `value` in place of its own value.
-pub fn with_value(body: &[u8], value: &[u8], out: &mut Vec<u8>) -> Result<()> {
+pub(crate) fn with_value(body: &[u8], value: &[u8], out: &mut Vec<u8>) -> Result<()> {
     let body = Body::decode(body)?;
     let value = match body.value {
         ValueRef::Text(_) => ValueRef::Text(value),

@@ -23,7 +23,7 @@ const PAGE_EVENTS: usize = 4096;
 
 /// Reads the state of the log that [`judge`](super::log::judge) needs to check the position `cursor`. `now`: our clock,
 /// in nanoseconds.
-pub fn log_state(view: &View<'_>, cursor: &LogPosition, now: i128) -> Result<LogState> {
+pub(crate) fn log_state(view: &View<'_>, cursor: &LogPosition, now: i128) -> Result<LogState> {
     if !view.has_events {
         return Err(Error::refused(format!(
             "cannot {ATTEMPT}: the table is missing, so this is not a Teleport backend"
@@ -51,17 +51,17 @@ pub fn log_state(view: &View<'_>, cursor: &LogPosition, now: i128) -> Result<Log
 }
 
 /// Returns the oldest event, if there is any.
-pub fn first(view: &View<'_>) -> Result<Option<Event>> {
+pub(crate) fn first(view: &View<'_>) -> Result<Option<Event>> {
     event(view, "select id, created from events order by id limit 1", [])
 }
 
 /// Returns the newest event, if there is any.
-pub fn last(view: &View<'_>) -> Result<Option<Event>> {
+pub(crate) fn last(view: &View<'_>) -> Result<Option<Event>> {
     event(view, "select id, created from events order by id desc limit 1", [])
 }
 
 /// Consecutive rows of table `events`, each with the current row of its key in table `kv`.
-pub struct Page {
+pub(crate) struct Page {
     /// For each event, the row of its key, or a delete if the key has no row.
     pub rows: Rows,
     /// The last event that was read. If there was none, the position at which the page began.
@@ -73,7 +73,7 @@ pub struct Page {
 }
 
 /// Reads the events after `cursor` and the rows of their keys, up to about `fill` bytes.
-pub fn page(view: &View<'_>, cursor: &LogPosition, state: &LogState, fill: usize) -> Result<Page> {
+pub(crate) fn page(view: &View<'_>, cursor: &LogPosition, state: &LogState, fill: usize) -> Result<Page> {
     let failed = |error| fault(ATTEMPT, error);
     let sql = format!("select key, modified, expires, value, {} from kv where key = ?1", view.revision);
     let mut row = view.connection.prepare_cached(&sql).map_err(failed)?;

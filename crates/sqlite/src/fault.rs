@@ -9,7 +9,7 @@ use rusqlite::ErrorCode;
 const READONLY_ROLLBACK: i32 = 776;
 
 /// Converts an error of SQLite to an [`Error`]. `attempt`: what driftless tried to do.
-pub fn fault(attempt: &str, error: rusqlite::Error) -> Error {
+pub(crate) fn fault(attempt: &str, error: rusqlite::Error) -> Error {
     let (fault, why) = match error.sqlite_error_code() {
         _ if error.sqlite_extended_error_code() == Some(READONLY_ROLLBACK) => (
             Fault::Transient,

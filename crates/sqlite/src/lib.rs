@@ -5,6 +5,7 @@
 //! transactions, so that Teleport's writes never wait for long.
 //!
 //! Of driftless, this crate uses only `driftless-core`. Start at [`REGISTRATION`].
+#![warn(unreachable_pub)]
 
 pub mod body;
 pub mod check;

@@ -22,11 +22,11 @@ const SECOND: i128 = 1_000_000_000;
 
 /// LIMIT: after reading the log to its end, driftless assumes for this long that Teleport has removed no newer event.
 /// Teleport keeps events for ten minutes. This limit is half of that, because clocks may differ.
-pub const RECENT: i128 = 300 * SECOND;
+pub(crate) const RECENT: i128 = 300 * SECOND;
 
 /// The lowest age at which Teleport may remove a row. LIMIT: half a minute below Teleport's ten minutes, because clocks
 /// may differ.
-pub const MIN_TRIM_AGE: i128 = 570 * SECOND;
+pub(crate) const MIN_TRIM_AGE: i128 = 570 * SECOND;
 
 /// The age at which Teleport removes a row of the log.
 const TRIM_AGE: i128 = 600 * SECOND;

@@ -15,7 +15,7 @@ use crate::reader::{FileReader, uri};
 use crate::watch::Watch;
 
 /// Checks the path of a backend and returns a reader of its file; `None` for a sink that does not exist yet.
-pub fn locate(options: &Options, role: Role) -> Result<Option<FileReader>> {
+pub(crate) fn locate(options: &Options, role: Role) -> Result<Option<FileReader>> {
     check_path(&options.path)?;
     let file = options.file();
     let refused = |why: &str| Error::refused(format!("cannot open {}: {why}", file.display()));
@@ -42,7 +42,7 @@ pub fn locate(options: &Options, role: Role) -> Result<Option<FileReader>> {
 
 /// Checks the path like [`locate`], but before the file is needed. A missing or unusable file gives `None` instead of
 /// an error, because its disk may be mounted later.
-pub fn locate_early(options: &Options, role: Role) -> Result<Option<FileReader>> {
+pub(crate) fn locate_early(options: &Options, role: Role) -> Result<Option<FileReader>> {
     match locate(options, role) {
         Err(error) if error.fault() == Fault::Refused => Ok(None),
         located => located,

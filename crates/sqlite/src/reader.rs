@@ -39,7 +39,7 @@ use crate::watch::{FileId, Signature, Watch, beside};
 const KEPT: usize = 4;
 
 /// Reads one database file.
-pub struct FileReader {
+pub(crate) struct FileReader {
     file: PathBuf,
     busy: Duration,
     ours: bool,
@@ -58,7 +58,7 @@ struct ReaderState {
 }
 
 /// An open read transaction, with the state of the file and the tables that it has.
-pub struct View<'a> {
+pub(crate) struct View<'a> {
     /// The connection on which the read transaction is open.
     pub connection: &'a Connection,
     /// The file's signature just before the transaction began.
@@ -86,24 +86,24 @@ enum OpenMode {
 impl FileReader {
     /// Creates a reader of the database `file`, but opens nothing yet. `busy`: how long to wait for a lock. `ours`: the
     /// file is a sink.
-    pub fn new(file: &Path, busy: Duration, ours: bool) -> Self {
+    pub(crate) fn new(file: &Path, busy: Duration, ours: bool) -> Self {
         let state = Mutex::new(ReaderState { watch: Watch::new(file), tables: None, kept: Vec::new() });
         Self { file: file.to_owned(), busy, ours, state }
     }
 
-    pub fn file(&self) -> &Path {
+    pub(crate) fn file(&self) -> &Path {
         &self.file
     }
 
     /// Reads the file's current signature, without a lock on the database.
-    pub fn signature(&self) -> Result<Signature> {
+    pub(crate) fn signature(&self) -> Result<Signature> {
         let signature = self.state.lock().watch.signature();
         signature.map_err(|error| Error::transient(format!("cannot open {}", self.file.display())).because(error))
     }
 
     /// Runs `f` in one read transaction. If a writer opens or closes the file meanwhile, `f` may run again. Blocks. `f`
     /// must be quick, because a writer may be waiting.
-    pub fn read<T>(&self, attempt: &str, mut f: impl FnMut(&View<'_>) -> Result<T>) -> Result<T> {
+    pub(crate) fn read<T>(&self, attempt: &str, mut f: impl FnMut(&View<'_>) -> Result<T>) -> Result<T> {
         let begun = Instant::now();
         loop {
             let before = self.signature()?;
@@ -251,7 +251,7 @@ fn tables(connection: &Connection) -> rusqlite::Result<Tables> {
 }
 
 /// Returns the URI of `file` for SQLite, with the parameters `query` (<https://www.sqlite.org/uri.html>).
-pub fn uri(file: &Path, query: &str) -> String {
+pub(crate) fn uri(file: &Path, query: &str) -> String {
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'-').remove(b'_').remove(b'~');
     format!("file:{}?{query}", percent_encode(file.as_os_str().as_bytes(), ESCAPED))
 }

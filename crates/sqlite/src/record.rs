@@ -15,7 +15,7 @@ use rusqlite::{Connection, OptionalExtension, Params, params};
 use crate::fault::fault;
 
 /// Reads the record of a pipeline, if there is one.
-pub fn inspect(connection: &Connection, pipeline: &PipelineId) -> Result<Option<PipelineRecord>> {
+pub(crate) fn inspect(connection: &Connection, pipeline: &PipelineId) -> Result<Option<PipelineRecord>> {
     let attempt = format!("read the record of pipeline {pipeline}");
     let sql = "select manifest from driftless_pipeline where name = ?1";
     let manifest = connection.query_row(sql, [pipeline.as_str()], |row| row.get::<_, String>(0)).optional();
@@ -30,7 +30,7 @@ pub fn inspect(connection: &Connection, pipeline: &PipelineId) -> Result<Option<
 }
 
 /// Claims one lane: fails if the claim is not allowed, else raises the lane's epoch and returns its record.
-pub fn claim(connection: &Connection, claim: &Claim) -> Result<LaneRecord> {
+pub(crate) fn claim(connection: &Connection, claim: &Claim) -> Result<LaneRecord> {
     let (attempt, pipeline) = (claim.to_string(), claim.pipeline.as_str());
     let Takeover { record, lane, resets, .. } = admit(connection, claim, &attempt)?;
     if resets {
@@ -47,7 +47,7 @@ pub fn claim(connection: &Connection, claim: &Claim) -> Result<LaneRecord> {
 
 /// Adds the mark [`CheckpointEntry::Replaced`] to every lane of every pipeline. The mark says that the destination has
 /// lost its items, but still has the checkpoints.
-pub fn mark_replaced(connection: &Connection) -> Result<()> {
+pub(crate) fn mark_replaced(connection: &Connection) -> Result<()> {
     let text = "insert into driftless_checkpoint (pipeline, lane, partition, position) \
         select pipeline, lane, ?1, ?2 from driftless_lane where true on conflict do nothing";
     let entry = (CheckpointEntry::Replaced.to_string(), Position::End.to_string());
@@ -73,7 +73,7 @@ pub(crate) fn admit(connection: &Connection, claim: &Claim, attempt: &str) -> Re
 /// Raises the lane's commit number from `number - 1` to `number`, if the lane still has the epoch `epoch`. Returns
 /// `Landed` if the commit was already applied: the caller must then write nothing. `highest_sent` is the highest commit
 /// number that the engine has sent to the writer.
-pub fn raise_number(
+pub(crate) fn raise_number(
     connection: &Connection,
     pipeline: &PipelineId,
     lane: u16,
@@ -101,7 +101,7 @@ pub fn raise_number(
 }
 
 /// Fails if the lane no longer has the epoch `epoch`, because another process has claimed it.
-pub fn still_ours(connection: &Connection, pipeline: &PipelineId, lane: u16, epoch: u64) -> Result<()> {
+pub(crate) fn still_ours(connection: &Connection, pipeline: &PipelineId, lane: u16, epoch: u64) -> Result<()> {
     match self::lane(connection, pipeline, lane)? {
         Some(found) if found.epoch == epoch => Ok(()),
         _ => Err(superseded(&format!("write to lane {lane} of pipeline {pipeline}"))),
@@ -113,7 +113,7 @@ fn superseded(attempt: &str) -> Error {
 }
 
 /// Sets the position of one partition in the lane's checkpoint.
-pub fn move_to(
+pub(crate) fn move_to(
     connection: &Connection,
     pipeline: &PipelineId,
     lane: u16,
@@ -127,13 +127,13 @@ pub fn move_to(
 }
 
 /// Removes one partition from the lane's checkpoint.
-pub fn forget(connection: &Connection, pipeline: &PipelineId, lane: u16, partition: &PartitionId) -> Result<()> {
+pub(crate) fn forget(connection: &Connection, pipeline: &PipelineId, lane: u16, partition: &PartitionId) -> Result<()> {
     let sql = "delete from driftless_checkpoint where pipeline = ?1 and lane = ?2 and partition = ?3";
     execute(connection, "forget a partition", sql, params![pipeline.as_str(), lane, partition.as_str()]).map(drop)
 }
 
 /// Runs a statement, and returns how many rows it has changed.
-pub fn execute(connection: &Connection, attempt: &str, sql: &str, values: impl Params) -> Result<usize> {
+pub(crate) fn execute(connection: &Connection, attempt: &str, sql: &str, values: impl Params) -> Result<usize> {
     let changed = connection.prepare_cached(sql).and_then(|mut statement| statement.execute(values));
     changed.map_err(|error| fault(attempt, error))
 }

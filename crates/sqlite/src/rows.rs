@@ -18,14 +18,14 @@ struct Entry {
 
 /// Rows and deleted keys, in the order in which they were added.
 #[derive(Default)]
-pub struct Rows {
+pub(crate) struct Rows {
     bytes: Vec<u8>,
     entries: Vec<Entry>,
 }
 
 impl Rows {
     /// Adds a row that `select key, modified, expires, value, revision` has returned.
-    pub fn add(&mut self, attempt: &str, row: &rusqlite::Row<'_>) -> Result<()> {
+    pub(crate) fn add(&mut self, attempt: &str, row: &rusqlite::Row<'_>) -> Result<()> {
         let cell = |index| row.get_ref(index).map_err(|error| fault(attempt, error));
         let ValueRef::Text(key) = cell(0)? else {
             return Err(Error::corrupt(format!("cannot {attempt}: a key of table kv is not text")));
@@ -39,30 +39,30 @@ impl Rows {
     }
 
     /// Adds the delete of a key that has no row any more.
-    pub fn add_delete(&mut self, key: &[u8]) {
+    pub(crate) fn add_delete(&mut self, key: &[u8]) {
         self.bytes.extend_from_slice(key);
         let end = self.bytes.len();
         self.entries.push(Entry { key_end: end, end, op: Op::Delete, at: 0 });
     }
 
     /// Sets the commit time of the entry that was added last.
-    pub fn set_commit_time(&mut self, at: Micros) {
+    pub(crate) fn set_commit_time(&mut self, at: Micros) {
         if let Some(entry) = self.entries.last_mut() {
             entry.at = at;
         }
     }
 
     /// Returns the total size of all keys and bodies, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes.len()
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
 
     /// Returns the key and the body of each entry, in order.
-    pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let starts = std::iter::once(0).chain(self.entries.iter().map(|entry| entry.end));
         starts.zip(&self.entries).map(|(start, entry)| {
             let key = self.bytes.get(start..entry.key_end).expect("entries lie within their buffer");
@@ -72,7 +72,7 @@ impl Rows {
 
     /// Adds a key with a body that is encoded already.
     #[cfg(test)]
-    pub fn add_raw(&mut self, key: &[u8], body: &[u8]) {
+    pub(crate) fn add_raw(&mut self, key: &[u8], body: &[u8]) {
         self.bytes.extend_from_slice(key);
         let key_end = self.bytes.len();
         self.bytes.extend_from_slice(body);
@@ -80,7 +80,7 @@ impl Rows {
     }
 
     /// Appends all entries to `batch`, as changes of `table`.
-    pub fn push_to(&self, batch: &mut Batch, table: u16) {
+    pub(crate) fn push_to(&self, batch: &mut Batch, table: u16) {
         for ((key, body), entry) in self.iter().zip(&self.entries) {
             batch.push(entry.op, false, table, key, body, entry.at);
         }
@@ -88,7 +88,7 @@ impl Rows {
 }
 
 /// A key that is passed to SQLite as TEXT, even if its bytes are not valid UTF-8.
-pub struct Key<'a>(pub &'a [u8]);
+pub(crate) struct Key<'a>(pub &'a [u8]);
 
 impl ToSql for Key<'_> {
     fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {

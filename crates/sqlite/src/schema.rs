@@ -50,7 +50,7 @@ create table if not exists driftless_checkpoint (
 
 /// Creates all missing tables, columns and indexes. Returns true if table `kv` was missing. Runs inside the caller's
 /// transaction.
-pub fn create(connection: &Connection) -> rusqlite::Result<bool> {
+pub(crate) fn create(connection: &Connection) -> rusqlite::Result<bool> {
     let missing = !has_table(connection, "kv")?;
     connection.execute_batch(TELEPORT)?;
     for (table, column) in [("kv", "revision"), ("events", "kv_revision")] {
@@ -70,7 +70,7 @@ pub fn create(connection: &Connection) -> rusqlite::Result<bool> {
 
 /// Removes our records of a pipeline, and our tables if no other pipeline has a record. Runs inside the caller's
 /// transaction.
-pub fn forget(connection: &Connection, pipeline: &str) -> rusqlite::Result<()> {
+pub(crate) fn forget(connection: &Connection, pipeline: &str) -> rusqlite::Result<()> {
     delete_lanes(connection, pipeline)?;
     connection.execute("delete from driftless_pipeline where name = ?1", [pipeline])?;
     if connection.query_row("select exists (select 1 from driftless_pipeline)", [], |row| row.get(0))? {
@@ -81,16 +81,16 @@ pub fn forget(connection: &Connection, pipeline: &str) -> rusqlite::Result<()> {
 }
 
 /// Deletes the records of all lanes of a pipeline.
-pub fn delete_lanes(connection: &Connection, pipeline: &str) -> rusqlite::Result<()> {
+pub(crate) fn delete_lanes(connection: &Connection, pipeline: &str) -> rusqlite::Result<()> {
     connection.execute("delete from driftless_checkpoint where pipeline = ?1", [pipeline])?;
     connection.execute("delete from driftless_lane where pipeline = ?1", [pipeline]).map(drop)
 }
 
-pub fn has_ours(connection: &Connection) -> rusqlite::Result<bool> {
+pub(crate) fn has_ours(connection: &Connection) -> rusqlite::Result<bool> {
     has_table(connection, "driftless_pipeline")
 }
 
-pub fn has_table(connection: &Connection, name: &str) -> rusqlite::Result<bool> {
+pub(crate) fn has_table(connection: &Connection, name: &str) -> rusqlite::Result<bool> {
     let sql = "select exists (select 1 from sqlite_schema where type = 'table' and name = ?1)";
     connection.prepare_cached(sql)?.query_row([name], |row| row.get(0))
 }

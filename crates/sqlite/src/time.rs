@@ -64,7 +64,7 @@ pub fn parse(text: &[u8]) -> Option<i128> {
 
 /// Reads a time that is stored as a whole number, as Teleport's SQLite driver does. The unit is seconds, or
 /// milliseconds if the number is above 10^12.
-pub fn from_integer(value: i64) -> i128 {
+pub(crate) fn from_integer(value: i64) -> i128 {
     let value = i128::from(value);
     if value.abs() > 1_000_000_000_000 { value * 1_000_000 } else { value * SECOND }
 }

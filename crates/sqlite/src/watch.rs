@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 /// Identifies a file by its inode and its creation time, whatever its path is. Device numbers change with a reboot, so
 /// they are left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct FileId {
+pub(crate) struct FileId {
     inode: u64,
     created: u128,
 }
@@ -38,7 +38,7 @@ impl FileId {
 }
 
 /// Returns the identity of the file at `path`; `None` if there is no file.
-pub fn file_id(path: &Path) -> Option<FileId> {
+pub(crate) fn file_id(path: &Path) -> Option<FileId> {
     fs::metadata(path).ok().map(|meta| FileId::of(&meta))
 }
 
@@ -53,7 +53,7 @@ const TICK: Duration = Duration::from_millis(30);
 /// The parts of a database file that a commit changes. If a signature [is settled](Signature::is_settled) and a later
 /// signature equals it, nothing was committed in between.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Signature {
+pub(crate) struct Signature {
     pub file: FileId,
     header: [u8; 100],
     index: Option<(u64, [u8; 96])>,
@@ -63,38 +63,38 @@ pub struct Signature {
 }
 
 impl Signature {
-    pub fn is_wal(&self) -> bool {
+    pub(crate) fn is_wal(&self) -> bool {
         self.header[18] == 2 || self.header[19] == 2
     }
 
     /// Returns the file change counter. It grows with each commit in the rollback modes. In any mode, only a restore
     /// lowers it.
-    pub fn counter(&self) -> u32 {
+    pub(crate) fn counter(&self) -> u32 {
         let bytes = self.header.get(24..28).and_then(|bytes| bytes.try_into().ok());
         u32::from_be_bytes(bytes.expect("a header has a hundred bytes"))
     }
 
     /// Returns the schema cookie, which changes whenever the schema does. Returns `None` in WAL mode, because the
     /// current cookie may still be in the write-ahead log.
-    pub fn schema(&self) -> Option<[u8; 4]> {
+    pub(crate) fn schema(&self) -> Option<[u8; 4]> {
         if self.is_wal() { None } else { self.header.get(40..44).and_then(|bytes| bytes.try_into().ok()) }
     }
 
     /// Returns whether a later commit is sure to change the signature. File times move in steps of some milliseconds.
     /// So if the file was written a moment ago, another write may leave the same time.
-    pub fn is_settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         // LIMIT: kernels count file times in ticks of 10 ms or less.
         self.size_and_mtime
             .is_none_or(|(_, written)| written.elapsed().map_or_else(|ahead| ahead.duration() > TICK, |ago| ago > TICK))
     }
 
     /// Returns whether the file is a SQLite database. An empty file counts as one.
-    pub fn is_database(&self) -> bool {
+    pub(crate) fn is_database(&self) -> bool {
         self.header.starts_with(b"SQLite format 3\0") || self.header == [0; 100]
     }
 }
 
-pub struct Watch {
+pub(crate) struct Watch {
     path: PathBuf,
     index_path: PathBuf,
     file: Option<(Key, Arc<File>)>,
@@ -103,12 +103,12 @@ pub struct Watch {
 
 impl Watch {
     /// Creates a watch of the database file at `path`, which need not exist yet.
-    pub fn new(path: &Path) -> Self {
+    pub(crate) fn new(path: &Path) -> Self {
         Self { path: path.to_owned(), index_path: beside(path, "-shm"), file: None, index: None }
     }
 
     /// Reads the file's current signature. Takes two system calls in rollback modes and four in WAL mode, but no lock.
-    pub fn signature(&mut self) -> io::Result<Signature> {
+    pub(crate) fn signature(&mut self) -> io::Result<Signature> {
         let meta = fs::metadata(&self.path)?;
         let file = cached_descriptor(&mut self.file, &self.path, &meta)?;
         let mut header = [0; 100];
@@ -134,7 +134,7 @@ impl Watch {
 }
 
 /// Returns the path of the database with `suffix` appended, such as `sqlite.db-wal`.
-pub fn beside(database: &Path, suffix: &str) -> PathBuf {
+pub(crate) fn beside(database: &Path, suffix: &str) -> PathBuf {
     let mut name = database.as_os_str().to_owned();
     name.push(suffix);
     PathBuf::from(name)

@@ -52,13 +52,18 @@ enum Request {
 }
 
 /// The async side of a lane's writer: passes work to the lane's thread, and waits for its answers.
-pub struct SqliteWriter {
+pub(crate) struct SqliteWriter {
     requests: Sender<Request>,
 }
 
 impl SqliteWriter {
     /// Starts the thread of a lane that was just claimed. `taken`: the lane's record after the claim.
-    pub fn start(options: &Arc<Options>, claim: &Claim, taken: &LaneRecord, connection: Connection) -> Result<Self> {
+    pub(crate) fn start(
+        options: &Arc<Options>,
+        claim: &Claim,
+        taken: &LaneRecord,
+        connection: Connection,
+    ) -> Result<Self> {
         // LIMIT: the engine has at most `in_flight` commits under way; the rest is slack for retries.
         let (requests, inbox) = crossbeam_channel::bounded(8);
         let writer = WriterThread {

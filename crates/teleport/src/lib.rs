@@ -3,6 +3,7 @@
 //! Start with [`cluster`], which reads a cluster's name and certificate authorities. [`items`] converts the cluster's
 //! state between backends, and [`audit`] its audit events. [`filter`] leaves out, renames and masks resources. [`init`]
 //! reads `teleport.yaml` and Helm values. [`guard`] keeps a pipeline from writing over a running cluster.
+#![warn(unreachable_pub)]
 
 pub mod audit;
 pub mod cluster;

@@ -34,7 +34,7 @@ pub(super) struct Check {
 
 /// The queue of announced recordings that one pipeline still has to copy.
 #[derive(Debug, Default)]
-pub struct Announcements(Mutex<Queue>);
+pub(crate) struct Announcements(Mutex<Queue>);
 
 #[derive(Debug, Default)]
 struct Queue {
@@ -62,7 +62,7 @@ impl Announcements {
     }
 
     /// Adds the recording of a session. Ignores `session` if it is not a valid session id.
-    pub fn announce(&self, session: &str) {
+    pub(crate) fn announce(&self, session: &str) {
         let (mut queue, announced) = (self.lock(), wall_clock());
         if queue.checks.len() >= CAPACITY {
             queue.dropped += 1;

@@ -40,7 +40,7 @@ fn resolved(side: &Settings) -> Settings {
 }
 
 /// Returns all findings of a pipeline, each with its side. Changes nothing.
-pub async fn check(route: &ObjectRoute) -> Vec<(&'static str, Finding)> {
+pub(crate) async fn check(route: &ObjectRoute) -> Vec<(&'static str, Finding)> {
     let mut all = Vec::from_iter(route.local.may_make().err().map(|error| ("", Finding::of_error(&error))));
     let source = refuse_sides(route).await;
     all.extend(source.as_ref().err().map(|error| ("src", Finding::of_error(error))));
@@ -113,7 +113,7 @@ async fn cost(route: &ObjectRoute) -> Result<Vec<Finding>> {
 
 /// Returns the IAM policies of the sides that are in S3.
 #[cfg(feature = "buckets")]
-pub fn policies(pipeline: &ObjectPipeline) -> Vec<Policy> {
+pub(crate) fn policies(pipeline: &ObjectPipeline) -> Vec<Policy> {
     use driftless_objects::bucket::iam::{User, policy};
     let ObjectPipeline { name, src, dst, .. } = pipeline;
     let servers = policy(dst, User::AuthServer).filter(|_| dst.layout == Layout::Recordings);

@@ -3,10 +3,10 @@
 //! `run.rs` keeps the copy up to date. `schedule.rs` decides when to list the objects. `announcements.rs` queues the
 //! recordings that audit events have announced. `check.rs` has `check`, and `once.rs` has the other one-off commands.
 
-pub mod announcements;
-pub mod check;
-pub mod once;
-pub mod run;
+pub(crate) mod announcements;
+pub(crate) mod check;
+pub(crate) mod once;
+pub(crate) mod run;
 mod schedule;
 
 use std::sync::Arc;
@@ -32,7 +32,7 @@ use crate::config::{Config, ObjectPipeline};
 use crate::ops::local::Local;
 
 /// Both sides of a pipeline that copies objects.
-pub struct ObjectRoute {
+pub(crate) struct ObjectRoute {
     /// The pipeline's configuration.
     pub pipeline: ObjectPipeline,
     /// The pipeline's directory for local state.
@@ -53,12 +53,12 @@ impl ObjectRoute {
     ///
     /// # Errors
     /// Config, if this build cannot open a side.
-    pub fn open(config: &Config, pipeline: &ObjectPipeline) -> Result<Self> {
+    pub(crate) fn open(config: &Config, pipeline: &ObjectPipeline) -> Result<Self> {
         Self::open_with(config, pipeline, StatusHandle::new(&pipeline.name))
     }
 
     /// Like [`ObjectRoute::open`], for a pipeline that reports to `status`.
-    pub fn open_with(config: &Config, pipeline: &ObjectPipeline, status: StatusHandle) -> Result<Self> {
+    pub(crate) fn open_with(config: &Config, pipeline: &ObjectPipeline, status: StatusHandle) -> Result<Self> {
         let local = Local::new(&config.state_dir, &pipeline.name);
         let (layout, counted) = (pipeline.src.layout, (pipeline.name.clone(), status.clone()));
         let copier = Arc::new(Copier {
@@ -83,7 +83,7 @@ impl ObjectRoute {
     }
 
     /// Returns the names of the source and the destination.
-    pub fn sides(&self) -> [String; 2] {
+    pub(crate) fn sides(&self) -> [String; 2] {
         [self.pipeline.src.to_string(), self.pipeline.dst.to_string()]
     }
 

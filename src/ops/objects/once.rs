@@ -46,7 +46,7 @@ async fn copy_alone(route: &ObjectRoute) -> Result<Tally> {
 ///
 /// # Errors
 /// If an object could not be copied, or differs from its copy. All other objects are still copied.
-pub async fn copy(route: &ObjectRoute) -> Result<Copied> {
+pub(crate) async fn copy(route: &ObjectRoute) -> Result<Copied> {
     let (name, begun) = (route.pipeline.name.clone(), Instant::now());
     let tally = copy_alone(route).await?;
     route.warnings(&tally).iter().for_each(|warning| tracing::warn!(pipeline = name, "{warning}"));
@@ -69,7 +69,7 @@ pub async fn copy(route: &ObjectRoute) -> Result<Copied> {
 ///
 /// # Errors
 /// If a side cannot be read.
-pub async fn verify(route: &ObjectRoute, repair: bool, contents: bool) -> Result<Verified> {
+pub(crate) async fn verify(route: &ObjectRoute, repair: bool, contents: bool) -> Result<Verified> {
     let (begun, mut tally, mut repaired) = (Instant::now(), Tally::default(), Tally::default());
     let live = matches!(control::status(&route.local, route.timing.limits.status).await?, Process::Answers(_));
     check::refuse_sides(route).await?;
@@ -145,7 +145,7 @@ async fn compare(route: &ObjectRoute, contents: bool, tally: &mut Tally) -> Resu
 ///
 /// # Errors
 /// Corrupt, if the process runs another version of driftless.
-pub async fn status(route: &ObjectRoute) -> Result<View> {
+pub(crate) async fn status(route: &ObjectRoute) -> Result<View> {
     let (state, reason) = match control::status(&route.local, route.timing.limits.status).await? {
         Process::Answers(view) => return Ok(*view),
         Process::Unresponsive => (State::Unresponsive, Reason::Unresponsive),
@@ -165,7 +165,7 @@ pub async fn status(route: &ObjectRoute) -> Result<View> {
 ///
 /// # Errors
 /// When a side refuses driftless, or does not answer in time.
-pub async fn probe(route: &ObjectRoute) -> Result<()> {
+pub(crate) async fn probe(route: &ObjectRoute) -> Result<()> {
     let limit = route.timing.limits.answer;
     let silent = |_| Error::transient(format!("no answer within {} s", limit.as_secs_f64()));
     tokio::time::timeout(limit, check::refuse_sides(route)).await.map_err(silent)?
@@ -174,7 +174,7 @@ pub async fn probe(route: &ObjectRoute) -> Result<()> {
 /// Returns the receipt of `promote`. `answer` is the result of [`probe`]. Unless `dry_run` is set, first stops the
 /// pipeline and copies the last objects. Never fails: objects must not keep a cluster from starting. The receipt names
 /// what may be missing.
-pub async fn promote(route: &ObjectRoute, answer: &Result<()>, dry_run: bool) -> Receipt {
+pub(crate) async fn promote(route: &ObjectRoute, answer: &Result<()>, dry_run: bool) -> Receipt {
     let (name, begun) = (&route.pipeline.name, Instant::now());
     let mut receipt = Receipt { pipeline: name.clone(), promoted: !dry_run, ..Receipt::default() };
     let ownership = if dry_run { None } else { Some(promote::own(&route.local, &route.timing.limits).await) };

@@ -43,7 +43,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const EMPTY_RETRIES: u32 = 3;
 
 /// The audit pipeline that announces new recordings to a pipeline of objects.
-pub struct Announcer {
+pub(crate) struct Announcer {
     /// The status of the pipeline that copies the audit events.
     pub status: StatusHandle,
     /// The recordings that the audit pipeline has announced.
@@ -66,7 +66,7 @@ pub(super) fn frontier(complete: Option<Micros>) -> Checkpoint {
 ///
 /// # Errors
 /// If a side refuses driftless at the first start. Transient, if `promote` has stopped the pipeline.
-pub async fn run(route: &ObjectRoute, announcer: Option<Announcer>, stop: CancellationToken) -> Result<()> {
+pub(crate) async fn run(route: &ObjectRoute, announcer: Option<Announcer>, stop: CancellationToken) -> Result<()> {
     let _ownership = match work::own(&route.local, &route.status, &stop).await {
         Err(error) if error.fault() == Fault::Stopped => return Ok(()),
         owned => owned?,

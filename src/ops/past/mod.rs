@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use driftless_core::endpoint::SourceEndpoint;
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Checkpoint, HistoryRange, Micros, PartitionId, PipelineId, Position, Table};
+use driftless_core::model::{HistoryRange, PipelineId, Table};
 use driftless_core::store::Store;
 use driftless_core::timing::wall_clock;
 use driftless_engine::mode::Mode;

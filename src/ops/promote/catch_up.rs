@@ -29,7 +29,7 @@ const POLL: Duration = Duration::from_millis(50);
 ///
 /// # Errors
 /// Transient, if a process does not end. Config, if a process still writes a journal.
-pub async fn stop_others(config: &Config) -> Result<()> {
+pub(crate) async fn stop_others(config: &Config) -> Result<()> {
     let (mut all, limits) = (Vec::new(), &config.timing.limits);
     for pipeline in &config.pipelines {
         for local in shared::folders(config, pipeline) {
@@ -55,7 +55,7 @@ pub async fn stop_others(config: &Config) -> Result<()> {
 ///
 /// # Errors
 /// Transient, if the process does not end.
-pub async fn own(local: &Local, limits: &Limits) -> Result<Ownership> {
+pub(crate) async fn own(local: &Local, limits: &Limits) -> Result<Ownership> {
     let begun = Instant::now();
     while begun.elapsed() < limits.progress {
         if let Some(ownership) = owner::acquire(local)? {
@@ -98,7 +98,7 @@ impl Goal {
 ///
 /// # Errors
 /// Transient, if a copy makes no progress. Config, if a copy differs from its source.
-pub async fn catch_up(config: &Config, receipts: &mut [Receipt]) -> Result<bool> {
+pub(crate) async fn catch_up(config: &Config, receipts: &mut [Receipt]) -> Result<bool> {
     let (mut goals, mut has_everything) = (Vec::new(), true);
     for (pipeline, receipt) in config.pipelines.iter().zip(&mut *receipts) {
         goals.push(match receipt.source {

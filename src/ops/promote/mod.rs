@@ -36,8 +36,8 @@ use crate::ops::view::{State, was_consistent};
 use crate::ops::{owner, shared, status};
 
 mod catch_up;
-pub mod promotion;
-pub mod seal;
+pub(crate) mod promotion;
+pub(crate) mod seal;
 
 /// The warning for a copy that is complete, but may be out of date.
 const STALE: &str = "no pipeline kept this replica up to date: it has the state of its last `clone` or `restore`";
@@ -126,7 +126,7 @@ pub struct Objects {
 ///
 /// # Errors
 /// When the destination does not answer.
-pub async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
+pub(crate) async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
     let begun = Instant::now();
     let route = Route::open(config, pipeline)?;
     promotion::control(&route)?;
@@ -268,7 +268,7 @@ fn check_filters(pipeline: &Pipeline, receipt: &mut Receipt) {
 /// # Errors
 /// Config, if a copy cannot be promoted, or if the user must confirm something. Transient, if a side does not answer,
 /// or if the source came back or went away in the meantime.
-pub async fn promote(
+pub(crate) async fn promote(
     mut config: Config,
     previews: Vec<Receipt>,
     confirmed: Permissions,
@@ -308,7 +308,7 @@ pub async fn promote(
 ///
 /// # Errors
 /// Config, with the names of both.
-pub fn refuse_two_copies_of_a_cluster(config: &Config) -> Result<()> {
+pub(crate) fn refuse_two_copies_of_a_cluster(config: &Config) -> Result<()> {
     for one in config.pipelines.iter().filter(|one| one.dst.layout() == Layout::Cluster) {
         let is_twin = |name: &&String| **name != one.name && config.pipelines.iter().any(|two| two.name == **name);
         if let Some(twin) = one.shares.iter().find(is_twin) {

@@ -7,17 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::control::{ControlRecord, ControlStore};
-use driftless_core::endpoint::SinkEndpoint;
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Claim, Micros, Owner, PipelineId, PromotedRole, Promotion};
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{PromotedRole, Promotion};
 use driftless_core::sink::Sink;
 use driftless_core::source::Fut;
-use driftless_core::timing::wall_clock;
 use driftless_engine::pipeline::Demote;
 use jiff::{SignedDuration, Timestamp};
 use uuid::Uuid;
 
-use crate::ops::promote::Receipt;
 use crate::ops::route::Route;
 use crate::ops::status::inspect;
 
@@ -25,7 +22,7 @@ use crate::ops::status::inspect;
 ///
 /// # Errors
 /// When the destination does not answer.
-pub async fn read(route: &Route) -> Result<Option<Promotion>> {
+pub(crate) async fn read(route: &Route) -> Result<Option<Promotion>> {
     let Some(guard) = route.guard() else { return Ok(None) };
     let Some(promotion) = guard.promotion().await? else { return Ok(None) };
     // A PostgreSQL database has one promotion record for all pipelines. A pipeline that still has its record was not
@@ -40,7 +37,7 @@ pub async fn read(route: &Route) -> Result<Option<Promotion>> {
 ///
 /// # Errors
 /// Config, if its backend has none.
-pub fn control(route: &Route) -> Result<&Arc<dyn ControlStore>> {
+pub(crate) fn control(route: &Route) -> Result<&Arc<dyn ControlStore>> {
     let none = || Error::config(format!("cannot promote {}: {} cannot record a promotion", route.id, route.sink.place));
     route.sink.control.as_ref().ok_or_else(none)
 }
@@ -50,7 +47,7 @@ pub fn control(route: &Route) -> Result<&Arc<dyn ControlStore>> {
 ///
 /// # Errors
 /// When the destination does not answer, or when another process wrote its record at the same moment.
-pub async fn set_live(
+pub(crate) async fn set_live(
     route: &Route,
     role: PromotedRole,
     cluster: Option<Uuid>,
@@ -82,7 +79,7 @@ pub async fn set_live(
 
 /// Returns the hook with which `run` and `clone` write an ended promotion to the destination, once all their checks
 /// have passed.
-pub fn demotion(route: &Route) -> Option<Arc<dyn Demote>> {
+pub(crate) fn demotion(route: &Route) -> Option<Arc<dyn Demote>> {
     Some(Arc::new(Sides::of(route).ok()?))
 }
 

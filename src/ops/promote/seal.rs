@@ -34,7 +34,7 @@ struct LockedCopy<'c> {
 ///
 /// # Errors
 /// Transient, if a lost source answers again, or if a side does not answer.
-pub async fn seal(
+pub(crate) async fn seal(
     config: &Config,
     receipts: Vec<Receipt>,
     has_run: bool,
@@ -117,7 +117,7 @@ impl LockedCopy<'_> {
 
 /// Removes the pipeline's records from the destination. Retries if another process claims the pipeline at the same
 /// time. If the destination was promoted, the other process finds the promotion record and writes no data.
-pub async fn release(route: &Route, owner: &Owner) -> Result<()> {
+pub(crate) async fn release(route: &Route, owner: &Owner) -> Result<()> {
     while let Some(record) = fence(route, owner).await? {
         failpoint::reach("promote-releasing");
         match route.sink.sink.forget(&route.id, &record).await {
@@ -130,7 +130,7 @@ pub async fn release(route: &Route, owner: &Owner) -> Result<()> {
 
 /// Removes the slot that the pipeline has at its source. Returns what the operator must do if that is not possible now.
 /// Does not wait for a source that `is_lost`.
-pub async fn drop_slot(config: &Config, route: &Route, is_lost: bool) -> Option<String> {
+pub(crate) async fn drop_slot(config: &Config, route: &Route, is_lost: bool) -> Option<String> {
     let pipeline = &route.pipeline;
     let slot = route.source.slot.as_ref().filter(|_| unchosen_readers(config, pipeline).is_empty())?;
     let dropped = tokio::time::timeout(route.timing.limits.answer, slot.remove());

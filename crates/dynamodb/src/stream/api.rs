@@ -36,7 +36,7 @@ const RECORDS: i32 = 1000;
 
 /// Calls the service for the stream of one table. Cheap to clone.
 #[derive(Clone)]
-pub struct Streams {
+pub(crate) struct Streams {
     access: Access,
     /// When DescribeStream may be called again.
     next: Arc<Mutex<Instant>>,
@@ -44,7 +44,7 @@ pub struct Streams {
 
 /// All shards of a stream, as the service listed them.
 #[derive(Clone, Debug)]
-pub struct Listing {
+pub(crate) struct Listing {
     pub shards: Vec<Listed>,
     /// When the listing began.
     pub asked: Instant,
@@ -56,7 +56,7 @@ pub struct Listing {
 
 /// A page of a shard's records.
 #[derive(Debug)]
-pub struct Page {
+pub(crate) struct Page {
     /// The records, in order.
     pub records: Vec<Record>,
     /// The iterator of the next page; `None` if the shard has ended.
@@ -67,7 +67,7 @@ pub struct Page {
 
 /// Why a request for a page or for an iterator failed.
 #[derive(Debug)]
-pub enum ReadError {
+pub(crate) enum ReadError {
     /// The iterator is too old. Request another one at the last position.
     Expired,
     /// The service no longer has the records after the position.
@@ -82,11 +82,11 @@ pub enum ReadError {
 
 impl Streams {
     /// Creates a client for the stream of a table. Sends no request.
-    pub fn new(access: &Access) -> Self {
+    pub(crate) fn new(access: &Access) -> Self {
         Self { access: access.clone(), next: Arc::new(Mutex::new(Instant::now())) }
     }
 
-    pub fn access(&self) -> &Access {
+    pub(crate) fn access(&self) -> &Access {
         &self.access
     }
 
@@ -94,7 +94,7 @@ impl Streams {
     ///
     /// # Errors
     /// PositionLost if the stream does not exist.
-    pub async fn list(&self, stream: &str) -> Result<Listing> {
+    pub(crate) async fn list(&self, stream: &str) -> Result<Listing> {
         let (mut shards, mut after, mut second) = (Vec::new(), None::<String>, None);
         let asked = Instant::now();
         for _ in 0..PAGES {
@@ -154,7 +154,7 @@ impl Streams {
     ///
     /// # Errors
     /// PositionLost if the records after the position are gone.
-    pub async fn prove(&self, stream: &str, shard: &str, offset: &Offset) -> Result<String> {
+    pub(crate) async fn prove(&self, stream: &str, shard: &str, offset: &Offset) -> Result<String> {
         let should_retry = |answer: &Result<String, ReadError>| {
             matches!(answer, Err(ReadError::Throttled | ReadError::Transient(_) | ReadError::Expired))
         };
@@ -167,7 +167,7 @@ impl Streams {
     ///
     /// # Errors
     /// See [`ReadError`].
-    pub async fn iterator(&self, stream: &str, shard: &str, offset: &Offset) -> Result<String, ReadError> {
+    pub(crate) async fn iterator(&self, stream: &str, shard: &str, offset: &Offset) -> Result<String, ReadError> {
         let attempt = || format!("start to read shard {shard}");
         let transient = |why: &str| ReadError::Transient(Error::transient(why).during(attempt()));
         let client = self.access.streams().await.map_err(ReadError::of)?;
@@ -196,7 +196,7 @@ impl Streams {
     ///
     /// # Errors
     /// See [`ReadError`].
-    pub async fn page(&self, shard: &str, iterator: &str) -> Result<Page, ReadError> {
+    pub(crate) async fn page(&self, shard: &str, iterator: &str) -> Result<Page, ReadError> {
         let client = self.access.streams().await.map_err(ReadError::of)?;
         let clock = Clock::default();
         let asked = client.get_records().shard_iterator(iterator).limit(RECORDS);
@@ -238,7 +238,7 @@ impl ReadError {
     }
 
     /// Converts the failure to an error, for a caller that gives up.
-    pub fn error(self, attempt: &str) -> Error {
+    pub(crate) fn error(self, attempt: &str) -> Error {
         match self {
             Self::Lost(error) | Self::Transient(error) | Self::Permanent(error) => error,
             Self::Throttled => Error::new(
@@ -251,7 +251,7 @@ impl ReadError {
 }
 
 /// Returns a PositionLost error: the stream no longer has the records after a position.
-pub fn lost(attempt: &str, why: &str) -> Error {
+pub(crate) fn lost(attempt: &str, why: &str) -> Error {
     Error::position_lost(format!("cannot {attempt}: {why}"))
 }
 

@@ -23,7 +23,7 @@ use super::offset::Offset;
 
 /// A request for a head that was not answered yet.
 #[derive(Debug)]
-pub struct PendingHead {
+pub(crate) struct PendingHead {
     /// The time of the request for the head, plus `settle`. By then, all records from before the request are readable.
     /// An empty page counts only if it was requested at this time or later.
     from: Instant,
@@ -35,7 +35,7 @@ pub struct PendingHead {
 
 /// The timestamps of one page of records. They show whether the reader has caught up with the shard.
 #[derive(Clone, Copy, Debug)]
-pub struct PageTimes {
+pub(crate) struct PageTimes {
     /// When the page was requested.
     pub asked: Instant,
     /// The service's time when it answered, in seconds.
@@ -54,7 +54,7 @@ const MAX_EMPTY_PAGES: u32 = 20;
 
 /// Counts the empty pages of a shard since its last record.
 #[derive(Clone, Copy, Debug)]
-pub struct EmptyPages {
+pub(crate) struct EmptyPages {
     /// The time of the last record that was read, or of the shard's beginning, in seconds of the service's clock.
     since: i64,
     /// How many pages in a row were empty since the last record.
@@ -66,19 +66,19 @@ pub struct EmptyPages {
 impl EmptyPages {
     /// Starts a count of empty pages. `second` is the Unix time of the shard's last record, or of the shard's
     /// beginning.
-    pub fn since(second: i64) -> Self {
+    pub(crate) fn since(second: i64) -> Self {
         Self { since: second, pages: 0, last: None }
     }
 
     /// Starts a count of empty pages for a reader that resumes after `offset`. If no record was read yet, the shard's
     /// age is unknown. Then the shard counts as idle only after [`MAX_EMPTY_PAGES`] empty pages.
-    pub fn after(offset: &Offset) -> Self {
+    pub(crate) fn after(offset: &Offset) -> Self {
         Self::since(if offset.is_begin() { 0 } else { offset.seen() })
     }
 
     /// Counts an empty page that was requested at `asked`. If the shard now seems idle (see [`EmptyPages::is_enough`]),
     /// returns the time at which the previous empty page was requested.
-    pub fn page(&mut self, asked: Instant, second: Option<i64>) -> Option<Instant> {
+    pub(crate) fn page(&mut self, asked: Instant, second: Option<i64>) -> Option<Instant> {
         self.pages = self.pages.saturating_add(1);
         let before = self.last.replace(asked);
         before.filter(|_| self.is_enough(second))
@@ -86,7 +86,7 @@ impl EmptyPages {
 
     /// Whether enough pages in a row were empty: two, and one more for each minute since the last record, up to
     /// [`MAX_EMPTY_PAGES`]. `second` is the service's time.
-    pub fn is_enough(&self, second: Option<i64>) -> bool {
+    pub(crate) fn is_enough(&self, second: Option<i64>) -> bool {
         let minutes = second.map_or(i64::MAX, |second| second.saturating_sub(self.since).max(0) / 60);
         let run = u32::try_from(minutes).unwrap_or(MAX_EMPTY_PAGES).saturating_add(2).min(MAX_EMPTY_PAGES);
         self.pages >= run
@@ -95,19 +95,19 @@ impl EmptyPages {
 
 impl PendingHead {
     /// Starts to track a request for the head, made at the time `asked`. Records take `settle` to become readable.
-    pub fn new(asked: Instant, settle: Duration) -> Self {
+    pub(crate) fn new(asked: Instant, settle: Duration) -> Self {
         Self { from: asked + settle, settle, second: None, passed: BTreeSet::new() }
     }
 
     /// Returns the time of the request for the head, plus `settle`. By then, all older records are readable. An empty
     /// page that was requested before this time does not prove that the reader has caught up.
-    pub fn from(&self) -> Instant {
+    pub(crate) fn from(&self) -> Instant {
         self.from
     }
 
     /// Marks `shard` as passed if a page's `times` show that the reader has caught up. The reader has caught up once it
     /// has read all records from before the request for the head.
-    pub fn page(&mut self, shard: &str, times: &PageTimes) {
+    pub(crate) fn page(&mut self, shard: &str, times: &PageTimes) {
         if times.asked + self.settle >= self.from && self.second.is_none() {
             self.second = times.second;
         }
@@ -122,14 +122,14 @@ impl PendingHead {
 
     /// Marks `shard` as passed if its `parent` is marked as passed. In that case, all records of `shard` are newer than
     /// the request for the head.
-    pub fn follows(&mut self, shard: &str, parent: &str) {
+    pub(crate) fn follows(&mut self, shard: &str, parent: &str) {
         if self.passed.contains(parent) {
             self.passed.insert(shard.to_owned());
         }
     }
 
     /// Whether the reader has read all records that `shard` had at the time of the request.
-    pub fn has_passed(&self, shard: &str) -> bool {
+    pub(crate) fn has_passed(&self, shard: &str) -> bool {
         self.passed.contains(shard)
     }
 }

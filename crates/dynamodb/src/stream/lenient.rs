@@ -13,7 +13,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 /// Parses the answer to `GetRecords`; `None` if `answer` is not valid.
-pub fn page(answer: &[u8]) -> Option<GetRecordsOutput> {
+pub(crate) fn page(answer: &[u8]) -> Option<GetRecordsOutput> {
     let answer: Value = serde_json::from_slice(answer).ok()?;
     let records = answer["Records"].as_array()?.iter().map(record).collect::<Option<_>>()?;
     let next = answer["NextShardIterator"].as_str().map(str::to_owned);

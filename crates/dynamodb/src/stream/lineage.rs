@@ -24,7 +24,7 @@ use super::offset::Offset;
 
 /// A shard, as the service lists it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listed {
+pub(crate) struct Listed {
     /// The shard's name.
     pub id: String,
     /// The name of the shard that this one continues.
@@ -35,7 +35,7 @@ pub struct Listed {
 
 /// What the checkpoints of all lanes together say about a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Progress {
+pub(crate) enum Progress {
     /// Only some lanes have a position in the shard, so it is read from its beginning.
     InSomeLanes,
     /// Everything up to this position was sent.
@@ -49,7 +49,7 @@ type Parents<'a> = BTreeMap<&'a str, Option<&'a str>>;
 
 /// A gap in the stream, with one sentence about what is missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Gap(pub String);
+pub(crate) struct Gap(pub String);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
@@ -95,7 +95,7 @@ const OPEN: i64 = 12 * 3600;
 
 /// The shards of one stream: their parents, and how far each was read.
 #[derive(Clone, Debug, Default)]
-pub struct Lineage(BTreeMap<String, Node>);
+pub(crate) struct Lineage(BTreeMap<String, Node>);
 
 impl Lineage {
     /// Builds the lineage from a `listing` of the shards. `known` holds each shard's progress according to the lanes'
@@ -103,7 +103,7 @@ impl Lineage {
     ///
     /// # Errors
     /// A [`Gap`] if unread records may be missing.
-    pub fn open(known: &BTreeMap<String, Progress>, listing: &[Listed], now: i64) -> Result<Self, Gap> {
+    pub(crate) fn open(known: &BTreeMap<String, Progress>, listing: &[Listed], now: i64) -> Result<Self, Gap> {
         let parents = parents_of(listing);
         let passed = passed(known, &parents);
         let mut lineage = Self::default();
@@ -131,7 +131,7 @@ impl Lineage {
     /// # Errors
     /// A [`Gap`] if records before a new shard may be missing. That shard and its descendants are not added; all other
     /// new shards are.
-    pub fn listed(&mut self, listing: &[Listed], now: i64) -> Result<(), Gap> {
+    pub(crate) fn listed(&mut self, listing: &[Listed], now: i64) -> Result<(), Gap> {
         self.add_listing(listing, now, |_| false)
     }
 
@@ -233,7 +233,7 @@ impl Lineage {
 
     /// Returns the shards to read now, each with the position to start after. A shard is ready once its first position
     /// was sent and its parent has ended.
-    pub fn ready(&self) -> impl Iterator<Item = (&str, &Offset)> {
+    pub(crate) fn ready(&self) -> impl Iterator<Item = (&str, &Offset)> {
         let ready = move |node: &Node| node.stage == Stage::Announced && self.parent_has_ended(node);
         self.0.iter().filter(move |(_, node)| ready(node)).map(|(id, node)| (id.as_str(), &node.offset))
     }
@@ -245,32 +245,32 @@ impl Lineage {
     }
 
     /// Notes that everything in the shard `id` was sent, up to the position `offset`.
-    pub fn moved(&mut self, id: &str, offset: &Offset) {
+    pub(crate) fn moved(&mut self, id: &str, offset: &Offset) {
         if let Some(node) = self.0.get_mut(id) {
             node.offset.clone_from(offset);
         }
     }
 
     /// Notes that all records of a shard were sent.
-    pub fn drained(&mut self, id: &str) {
+    pub(crate) fn drained(&mut self, id: &str) {
         if let Some(node) = self.0.get_mut(id) {
             node.stage = Stage::Drained;
         }
     }
 
     /// Returns the children of a shard that listings have shown so far.
-    pub fn children(&self, id: &str) -> Vec<String> {
+    pub(crate) fn children(&self, id: &str) -> Vec<String> {
         self.0.iter().filter(|(_, node)| node.parent.as_deref() == Some(id)).map(|(id, _)| id.clone()).collect()
     }
 
     /// Whether the shard `id` was listed, but its first position was not sent yet.
-    pub fn is_found(&self, id: &str) -> bool {
+    pub(crate) fn is_found(&self, id: &str) -> bool {
         self.0.get(id).is_some_and(|node| node.stage == Stage::Found)
     }
 
     /// Returns the *late* shards, each with its first position. A shard is late if it first appeared in a listing after
     /// its parent had ended. Its position holds the time of the parent's end, because its records may be that old.
-    pub fn late(&self) -> Vec<(String, Offset)> {
+    pub(crate) fn late(&self) -> Vec<(String, Offset)> {
         let found = self.0.iter().filter(|(_, node)| node.stage == Stage::Found);
         let late = |(id, node): (&String, &Node)| {
             let parent = self.0.get(node.parent.as_ref()?).filter(|parent| parent.stage == Stage::Ended)?;
@@ -281,19 +281,19 @@ impl Lineage {
 
     /// Returns the shards whose end must still be sent: all lanes remember a descendant, but some lanes lack the
     /// shard's end.
-    pub fn end_pending(&self) -> Vec<String> {
+    pub(crate) fn end_pending(&self) -> Vec<String> {
         self.0.iter().filter(|(_, node)| node.stage == Stage::EndPending).map(|(id, _)| id.clone()).collect()
     }
 
     /// Records that `offset` was sent as the first position of a shard.
-    pub fn announce(&mut self, id: &str, offset: Offset) {
+    pub(crate) fn announce(&mut self, id: &str, offset: Offset) {
         if let Some(node) = self.0.get_mut(id).filter(|node| node.stage == Stage::Found) {
             (node.offset, node.stage) = (offset, Stage::Announced);
         }
     }
 
     /// Notes that the end of a shard was sent. `seen` is a Unix time in seconds: everything written before it was read.
-    pub fn end(&mut self, id: &str, seen: i64) {
+    pub(crate) fn end(&mut self, id: &str, seen: i64) {
         if let Some(node) = self.0.get_mut(id) {
             (node.stage, node.keep_end, node.is_ours) = (Stage::Ended, true, true);
             node.offset = Offset::begin(seen);
@@ -302,7 +302,7 @@ impl Lineage {
 
     /// Lets the lanes forget the end of each shard that was missing from all listings for `long` seconds. `now` is the
     /// time of the service's clock, in seconds.
-    pub fn forget_old_ends(&mut self, now: i64, long: i64) {
+    pub(crate) fn forget_old_ends(&mut self, now: i64, long: i64) {
         let is_gone = |node: &Node, long: i64| {
             node.stage == Stage::Ended && node.gone.is_some_and(|gone| now.saturating_sub(gone) >= long)
         };
@@ -313,17 +313,17 @@ impl Lineage {
     }
 
     /// Returns the shards whose ends the lanes must remember.
-    pub fn ended(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn ended(&self) -> impl Iterator<Item = &str> {
         self.0.iter().filter(|(_, node)| node.stage == Stage::Ended && node.keep_end).map(|(id, _)| id.as_str())
     }
 
     /// Returns the shards that have not ended, with their positions.
-    pub fn open_shards(&self) -> impl Iterator<Item = (&str, &Offset)> {
+    pub(crate) fn open_shards(&self) -> impl Iterator<Item = (&str, &Offset)> {
         self.0.iter().filter(|(_, node)| node.stage != Stage::Ended).map(|(id, node)| (id.as_str(), &node.offset))
     }
 
     /// Returns the position of a shard; `None` if the shard is unknown.
-    pub fn offset(&self, id: &str) -> Option<&Offset> {
+    pub(crate) fn offset(&self, id: &str) -> Option<&Offset> {
         self.0.get(id).map(|node| &node.offset)
     }
 }
@@ -347,7 +347,7 @@ fn ancestors<'a>(first: Option<&'a str>, parents: &Parents<'a>) -> impl Iterator
 
 /// Returns the shards that have no child in `listing`. A new pipeline begins to read at these shards, because all new
 /// records go to them or to their future children.
-pub fn leaves(listing: &[Listed]) -> Vec<&str> {
+pub(crate) fn leaves(listing: &[Listed]) -> Vec<&str> {
     let followed: BTreeSet<&str> = listing.iter().filter_map(|shard| shard.parent.as_deref()).collect();
     listing.iter().map(|shard| shard.id.as_str()).filter(|id| !followed.contains(id)).collect()
 }

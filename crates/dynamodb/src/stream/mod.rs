@@ -20,14 +20,14 @@
 mod api;
 mod fill;
 mod follow;
-pub mod head;
+pub(crate) mod head;
 mod lenient;
-pub mod lineage;
-pub mod offset;
+pub(crate) mod lineage;
+pub(crate) mod offset;
 mod open;
 mod pages;
-pub mod record;
-pub mod schedule;
+pub(crate) mod record;
+pub(crate) mod schedule;
 mod shared;
 pub(crate) mod tail;
 

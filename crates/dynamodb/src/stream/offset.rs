@@ -29,7 +29,7 @@ const KIND: &str = "dynamodb/";
 
 /// A position in a shard.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Offset {
+pub(crate) struct Offset {
     /// The sequence number of the last record that was read, padded with zeros.
     number: [u8; DIGITS],
     seen: i64,
@@ -38,7 +38,7 @@ pub struct Offset {
 impl Offset {
     /// Returns the offset before the first record. `seen` is a Unix time in seconds: the reader has read everything
     /// that was written before that time.
-    pub fn begin(seen: i64) -> Self {
+    pub(crate) fn begin(seen: i64) -> Self {
         Self { number: [b'0'; DIGITS], seen: seen.clamp(0, LATEST) }
     }
 
@@ -47,7 +47,7 @@ impl Offset {
     ///
     /// # Errors
     /// Corrupt if `number` is not a sequence number.
-    pub fn after(number: &str, seen: i64) -> Result<Self> {
+    pub(crate) fn after(number: &str, seen: i64) -> Result<Self> {
         let digits = number.trim_start_matches('0').as_bytes();
         if digits.is_empty() || digits.len() > DIGITS || !digits.iter().all(u8::is_ascii_digit) {
             return Err(Error::corrupt("cannot read a record of the table's stream: its sequence number is not valid"));
@@ -58,18 +58,18 @@ impl Offset {
     }
 
     /// Returns the sequence number in the form that the service accepts; `None` before the first record.
-    pub fn number(&self) -> Option<String> {
+    pub(crate) fn number(&self) -> Option<String> {
         let digits = self.digits().trim_start_matches('0');
         (!digits.is_empty()).then(|| format!("{digits:0>SHORTEST$}"))
     }
 
     /// Whether this offset has a higher sequence number than `before`. Ignores the times.
-    pub fn follows(&self, before: &Self) -> bool {
+    pub(crate) fn follows(&self, before: &Self) -> bool {
         self.number > before.number
     }
 
     /// Whether no record of the shard was read yet.
-    pub fn is_begin(&self) -> bool {
+    pub(crate) fn is_begin(&self) -> bool {
         self.number == [b'0'; DIGITS]
     }
 
@@ -78,12 +78,12 @@ impl Offset {
     }
 
     /// Returns the Unix time, in seconds, up to which the reader has read everything.
-    pub fn seen(&self) -> i64 {
+    pub(crate) fn seen(&self) -> i64 {
         self.seen
     }
 
     /// Converts the offset to a position of a checkpoint.
-    pub fn position(&self) -> Position {
+    pub(crate) fn position(&self) -> Position {
         Position::at(format!("{}/{:0SECONDS$}", self.digits(), self.seen))
     }
 
@@ -92,7 +92,7 @@ impl Offset {
     ///
     /// # Errors
     /// Corrupt if the position does not belong to a shard.
-    pub fn read(position: &Position) -> Result<Option<Self>> {
+    pub(crate) fn read(position: &Position) -> Result<Option<Self>> {
         let broken = || Error::corrupt("cannot read the checkpoint of a shard: its format is unknown");
         let boundary = position.boundary().ok_or_else(broken)?;
         if boundary.is_empty() {
@@ -110,12 +110,12 @@ impl Offset {
 }
 
 /// Returns the partition for a shard of the stream with the ARN `stream`.
-pub fn partition(stream: &str, shard: &str) -> PartitionId {
+pub(crate) fn partition(stream: &str, shard: &str) -> PartitionId {
     PartitionId::new(format!("{KIND}{stream}/{shard}"))
 }
 
 /// Returns the stream's ARN and the shard's name from the name of a partition; `None` for another backend's partition.
-pub fn shard_of(partition: &PartitionId) -> Option<(&str, &str)> {
+pub(crate) fn shard_of(partition: &PartitionId) -> Option<(&str, &str)> {
     partition.as_str().strip_prefix(KIND)?.rsplit_once('/')
 }
 

@@ -23,7 +23,7 @@ const USUAL_BODY: usize = 2 << 10;
 ///
 /// # Errors
 /// Corrupt if the record is invalid, or if it does not come after the previous record.
-pub fn push(record: Record, keys: &Keys, before: &Offset, batch: &mut Batch, table: u16) -> Result<Offset> {
+pub(crate) fn push(record: Record, keys: &Keys, before: &Offset, batch: &mut Batch, table: u16) -> Result<Offset> {
     let change = record.dynamodb.ok_or_else(|| broken("it has no item"))?;
     let number = change.sequence_number.ok_or_else(|| broken("it has no sequence number"))?;
     let made = change.approximate_creation_date_time;

@@ -23,7 +23,7 @@ const HALF_LIFE: Duration = Duration::from_secs(60);
 
 /// How many records a page had. This decides the pause before the next request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PageSize {
+pub(crate) enum PageSize {
     /// The next page probably has records: this page had many, or it was empty in the middle of a shard.
     Plenty,
     /// The page had a few records.
@@ -34,7 +34,7 @@ pub enum PageSize {
 
 /// Decides when the next request to one shard is due.
 #[derive(Clone, Debug)]
-pub struct Schedule {
+pub(crate) struct Schedule {
     /// The configured pause between an answer and the next request.
     least: Duration,
     /// The shortest allowed pause after throttling; zero if the service never throttled a request.
@@ -53,7 +53,7 @@ pub struct Schedule {
 impl Schedule {
     /// Creates the schedule of a shard. The pause after an answer is at least `least`. The first request is due at
     /// once.
-    pub fn new(now: Instant, least: Duration, quiet: Duration) -> Self {
+    pub(crate) fn new(now: Instant, least: Duration, quiet: Duration) -> Self {
         Self {
             quiet,
             least,
@@ -67,13 +67,13 @@ impl Schedule {
     }
 
     /// Returns when the next request is due.
-    pub fn due(&self) -> Instant {
+    pub(crate) fn due(&self) -> Instant {
         self.due
     }
 
     /// Like [`Schedule::due`], but may return an earlier time, because the caller needs a page that is requested at or
     /// after `since`. The earlier time still respects the minimum pause and any backoff.
-    pub fn due_for(&self, since: Instant) -> Instant {
+    pub(crate) fn due_for(&self, since: Instant) -> Instant {
         let soonest = self.answered.map_or(since, |answered| (answered + SOON.max(self.min_pause())).max(since));
         self.due.min(soonest.max(self.not_before))
     }
@@ -83,7 +83,7 @@ impl Schedule {
     }
 
     /// Schedules the next request after a page has arrived.
-    pub fn answered(&mut self, now: Instant, size: PageSize) {
+    pub(crate) fn answered(&mut self, now: Instant, size: PageSize) {
         if now >= self.backoff_changed + HALF_LIFE {
             (self.backoff, self.backoff_changed) = (self.backoff / 2, now);
         }
@@ -97,19 +97,19 @@ impl Schedule {
     }
 
     /// Backs off after DynamoDB has throttled a request.
-    pub fn throttled(&mut self, now: Instant) {
+    pub(crate) fn throttled(&mut self, now: Instant) {
         (self.backoff, self.backoff_changed) = ((self.min_pause() * 2).clamp(THROTTLED, LONGEST), now);
         self.delay_until(now + self.min_pause());
     }
 
     /// Backs off after a failed request. `times` counts the failures in a row.
-    pub fn failed(&mut self, now: Instant, times: u32) {
+    pub(crate) fn failed(&mut self, now: Instant, times: u32) {
         let pause = THROTTLED * 2_u32.saturating_pow(times.saturating_sub(1)).min(1_000);
         self.delay_until(now + pause.min(LONGEST).max(self.min_pause()));
     }
 
     /// Schedules the next request after the iterator has expired.
-    pub fn renewed(&mut self, now: Instant) {
+    pub(crate) fn renewed(&mut self, now: Instant) {
         self.delay_until(now + self.min_pause());
     }
 

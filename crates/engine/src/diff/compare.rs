@@ -21,7 +21,7 @@ pub enum Difference {
 /// Compares the source's rows in `page` with the sink's rows in `sink`, by key. Compares only the rows at the indices
 /// in `asked`. Returns each difference with its row's index in `page`. A row that has expired at `now` counts as
 /// absent.
-pub fn against_sink(
+pub(crate) fn against_sink(
     page: &Batch,
     asked: &[usize],
     sink: &Batch,
@@ -47,7 +47,7 @@ pub fn against_sink(
 /// Finds rows in a page of the sink that the source lacks. `asked` has the indices of the rows to look at. Returns the
 /// index of each such row in the page, and whether the row has expired. An expired row is not a difference, but may be
 /// removed.
-pub fn extras(
+pub(crate) fn extras(
     page: &Batch,
     asked: &[usize],
     source: &Batch,
@@ -66,7 +66,7 @@ pub fn extras(
 }
 
 /// Returns the index of each row of a batch, by key. All rows must be of one table.
-pub fn by_key(batch: &Batch) -> HashMap<&[u8], usize, FixedState> {
+pub(crate) fn by_key(batch: &Batch) -> HashMap<&[u8], usize, FixedState> {
     let mut rows = HashMap::with_capacity_and_hasher(batch.len(), FixedState::with_seed(0x6b65_7973));
     rows.extend(batch.rows().enumerate().map(|(index, row)| (row.key, index)));
     rows

@@ -13,7 +13,7 @@ use crate::lane::inbox::Feeder;
 use crate::lane::route::{Router, Work};
 
 /// Feeds the lanes of one session.
-pub struct Dispatcher {
+pub(crate) struct Dispatcher {
     router: Router,
     inboxes: Vec<Feeder>,
     frontier: Frontier,
@@ -29,14 +29,14 @@ pub struct Dispatcher {
 impl Dispatcher {
     /// Creates a dispatcher with one lane for each of `inboxes`. If a batch holds heartbeats of auth servers, the
     /// dispatcher reports them to `guard`, so that the guard recognizes their copies in the sink.
-    pub fn new(inboxes: Vec<Feeder>, frontier: Frontier, guard: Option<Arc<dyn Guard>>) -> Self {
+    pub(crate) fn new(inboxes: Vec<Feeder>, frontier: Frontier, guard: Option<Arc<dyn Guard>>) -> Self {
         let lanes = u16::try_from(inboxes.len()).expect("a pipeline has fewer than 65 536 lanes");
         let routed = frontier.checkpoint().clone();
         Self { router: Router::new(lanes), inboxes, frontier, routed, window: None, open: None, guard }
     }
 
     /// Passes a batch to the lanes.
-    pub fn batch(&mut self, batch: Batch) -> Result<()> {
+    pub(crate) fn batch(&mut self, batch: Batch) -> Result<()> {
         self.note_heartbeats(&batch)?;
         if !batch.partition.is_engine() {
             self.note_open(&batch);
@@ -48,14 +48,14 @@ impl Dispatcher {
     }
 
     /// Passes some changes of a batch to the lanes: those at the indices `keep`.
-    pub fn picked(&mut self, batch: Batch, keep: Vec<u32>) -> Result<()> {
+    pub(crate) fn picked(&mut self, batch: Batch, keep: Vec<u32>) -> Result<()> {
         self.note_heartbeats(&batch)?;
         self.send(batch, Some(keep))
     }
 
     /// Makes every lane remove the partitions in `forget` and commit the positions in `upto`, without changes. Returns
     /// the sequence number to wait for.
-    pub fn edit_checkpoint(&mut self, forget: &[PartitionId], upto: &[(PartitionId, Position)]) -> Result<u64> {
+    pub(crate) fn edit_checkpoint(&mut self, forget: &[PartitionId], upto: &[(PartitionId, Position)]) -> Result<u64> {
         let seq = self.frontier.dispatch(0, forget.to_vec(), upto.to_vec());
         self.routed.retain(|partition| !forget.contains(partition));
         for (partition, position) in upto {
@@ -68,12 +68,12 @@ impl Dispatcher {
     }
 
     /// Makes the lanes write the changes and positions that they hold back.
-    pub fn flush(&self) -> Result<()> {
+    pub(crate) fn flush(&self) -> Result<()> {
         self.inboxes.iter().try_for_each(|inbox| inbox.give(Work::Flush))
     }
 
     /// Ends the lanes: they finish what they have and get nothing more.
-    pub fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         self.inboxes.clear();
     }
 
@@ -83,23 +83,23 @@ impl Dispatcher {
     }
 
     /// Returns the frontier, which records the progress of all lanes.
-    pub fn frontier(&self) -> &Frontier {
+    pub(crate) fn frontier(&self) -> &Frontier {
         &self.frontier
     }
 
     /// Advances the frontier to the progress that the lanes have reported. Returns true if it moved.
-    pub fn advance(&mut self) -> bool {
+    pub(crate) fn advance(&mut self) -> bool {
         self.frontier.advance()
     }
 
     /// Returns the position up to which each partition was passed to the lanes.
-    pub fn routed(&self) -> &Checkpoint {
+    pub(crate) fn routed(&self) -> &Checkpoint {
         &self.routed
     }
 
     /// Returns whether the lanes hold only the beginning of a source transaction. Until the rest has arrived, pass no
     /// other changes: a lane would commit them together with half of the transaction.
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.open.is_some()
     }
 

@@ -21,7 +21,7 @@ const AT_ONCE: usize = 128;
 
 /// A change of the checkpoint that every lane has to commit; see [`crate::flow::dispatcher::Dispatcher::entry`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Step {
+pub(crate) struct Step {
     /// Partitions to remove from the checkpoint.
     pub forget: Vec<PartitionId>,
     /// Partitions to advance.
@@ -47,7 +47,7 @@ fn marked(name: &PartitionId) -> Option<PartitionId> {
 
 /// Tracks which closed partitions the lanes may remove from their checkpoints.
 #[derive(Clone, Debug, Default)]
-pub struct EndedPartitions {
+pub(crate) struct EndedPartitions {
     /// Partitions whose removal the previous session began but did not finish.
     begun: Vec<PartitionId>,
     /// Partitions that were closed in all lanes when a head was requested.
@@ -59,7 +59,7 @@ pub struct EndedPartitions {
 impl EndedPartitions {
     /// Reads the checkpoints of lanes that were just claimed. If any lane was forgetting a partition, removes that
     /// partition from all of these checkpoints.
-    pub fn recover(lanes: &mut [Checkpoint]) -> Self {
+    pub(crate) fn recover(lanes: &mut [Checkpoint]) -> Self {
         let begun: BTreeSet<PartitionId> =
             lanes.iter().flat_map(Checkpoint::iter).filter_map(|(name, _)| marked(name)).collect();
         if !begun.is_empty() {
@@ -72,19 +72,19 @@ impl EndedPartitions {
 
     /// A crash may have interrupted the removal of closed partitions. If so, returns the step that restarts the removal
     /// in all lanes. Later calls return `None`. Commit this step in all lanes before any other work.
-    pub fn recovery_step(&mut self) -> Option<Step> {
+    pub(crate) fn recovery_step(&mut self) -> Option<Step> {
         Step::first(std::mem::take(&mut self.begun))
     }
 
     /// Notes which partitions are closed in all lanes. Call it when you request the source's head. `frontier` is the
     /// checkpoint that all lanes have passed.
-    pub fn on_head_request(&mut self, frontier: &Checkpoint) {
+    pub(crate) fn on_head_request(&mut self, frontier: &Checkpoint) {
         let ended = |(name, at): &(&PartitionId, &Position)| **at == Position::End && !name.is_engine();
         self.asked = frontier.iter().filter(ended).map(|(name, _)| name.clone()).collect();
     }
 
     /// Notes which of the partitions from [`Self::on_head_request`] are missing in the source's answer, `head`.
-    pub fn on_head(&mut self, head: &Checkpoint) {
+    pub(crate) fn on_head(&mut self, head: &Checkpoint) {
         self.gone = std::mem::take(&mut self.asked);
         self.gone.retain(|partition| !head.is_empty() && !head.names(partition));
     }
@@ -92,7 +92,7 @@ impl EndedPartitions {
     /// Returns the next step that removes closed partitions from the lanes' checkpoints, if there is one. `frontier` is
     /// the checkpoint that all lanes have passed. `routed` is the position up to which changes were passed to the
     /// lanes. `head` is the source's newest head.
-    pub fn next(&self, frontier: &Checkpoint, routed: &Checkpoint, head: &Checkpoint) -> Option<Step> {
+    pub(crate) fn next(&self, frontier: &Checkpoint, routed: &Checkpoint, head: &Checkpoint) -> Option<Step> {
         let entries = frontier.iter().map(|(name, _)| name).filter(|name| marked(name).is_some() && routed.names(name));
         let entries: Vec<_> = entries.cloned().collect();
         if !entries.is_empty() {

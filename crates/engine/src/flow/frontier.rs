@@ -13,7 +13,7 @@ use crate::lane::progress::Progress;
 
 /// The dispatches that are not yet durable in every lane, and the checkpoint before them.
 #[derive(Debug, Default)]
-pub struct Frontier {
+pub(crate) struct Frontier {
     lanes: Vec<Progress>,
     open: VecDeque<Dispatched>,
     checkpoint: Checkpoint,
@@ -52,13 +52,18 @@ impl Dispatched {
 
 impl Frontier {
     /// Creates a frontier at `checkpoint`, which all lanes have passed.
-    pub fn new(lanes: Vec<Progress>, checkpoint: Checkpoint) -> Self {
+    pub(crate) fn new(lanes: Vec<Progress>, checkpoint: Checkpoint) -> Self {
         Self { lanes, open: VecDeque::new(), checkpoint, next_seq: 1, changes_open: 0 }
     }
 
     /// Records a dispatch of `changes` changes, and returns its sequence number. Once the dispatch is durable in every
     /// lane, the frontier drops the partitions in `forget` and advances those in `upto`.
-    pub fn dispatch(&mut self, changes: usize, forget: Vec<PartitionId>, upto: Vec<(PartitionId, Position)>) -> u64 {
+    pub(crate) fn dispatch(
+        &mut self,
+        changes: usize,
+        forget: Vec<PartitionId>,
+        upto: Vec<(PartitionId, Position)>,
+    ) -> u64 {
         let seq = self.next_seq;
         self.next_seq += 1;
         let changes = changes as u64;
@@ -72,7 +77,7 @@ impl Frontier {
     }
 
     /// Advances past every dispatch that is durable in every lane. Returns true if the frontier moved.
-    pub fn advance(&mut self) -> bool {
+    pub(crate) fn advance(&mut self) -> bool {
         let done = self.lanes.iter().map(Progress::get).min().unwrap_or(0);
         assert!(done < self.next_seq, "a lane must report only dispatches that exist");
         let mut moved = false;
@@ -88,22 +93,22 @@ impl Frontier {
     }
 
     /// Returns the checkpoint that every lane has passed.
-    pub fn checkpoint(&self) -> &Checkpoint {
+    pub(crate) fn checkpoint(&self) -> &Checkpoint {
         &self.checkpoint
     }
 
     /// Returns the sequence number of the last dispatch.
-    pub fn last_seq(&self) -> u64 {
+    pub(crate) fn last_seq(&self) -> u64 {
         self.next_seq - 1
     }
 
     /// Returns whether the dispatch `seq` is durable in every lane.
-    pub fn has_passed(&self, seq: u64) -> bool {
+    pub(crate) fn has_passed(&self, seq: u64) -> bool {
         self.open.front().is_none_or(|front| front.first > seq)
     }
 
     /// Returns the number of changes that were dispatched and are not yet durable in every lane.
-    pub fn changes_open(&self) -> u64 {
+    pub(crate) fn changes_open(&self) -> u64 {
         self.changes_open
     }
 }

@@ -30,7 +30,7 @@ const PATCHES_MAX: usize = 4 << 20;
 
 /// What the tail did to a key while the key's row was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RowState {
+pub(crate) enum RowState {
     /// Nothing. The row is still the key's value when the window closes.
     Clean,
     /// The tail has set or removed the key, so the row is out of date.
@@ -44,7 +44,7 @@ pub enum RowState {
 /// Records which keys the tail changes while a page is read. Keys are recorded by a 64-bit hash. If two hashes
 /// collide, an unchanged row is read again, or is skipped as [`RowState::Superseded`].
 #[derive(Default)]
-pub struct Window {
+pub(crate) struct Window {
     replaced: HashSet<u64, FixedState>,
     patched: HashSet<u64, FixedState>,
     /// Keys to which a patch has moved a row. The engine rereads these rows, because the sink completes such a patch
@@ -62,14 +62,14 @@ const HASHER: FixedState = FixedState::with_seed(0x7769_6e64_6f77);
 
 impl Window {
     /// Creates a window that keeps the patches of `keys`.
-    pub fn watching<'k>(table: &str, keys: impl Iterator<Item = &'k [u8]>) -> Self {
+    pub(crate) fn watching<'k>(table: &str, keys: impl Iterator<Item = &'k [u8]>) -> Self {
         let mut window = Self::default();
         window.watched.extend(keys.map(|key| HASHER.hash_one((table, key))));
         window
     }
 
     /// Records the changes of a batch that the tail dispatches while the window is open.
-    pub fn note(&mut self, batch: &Batch) {
+    pub(crate) fn note(&mut self, batch: &Batch) {
         let touched = self.replaced.len() + self.patched.len() + self.moved.len();
         if touched + batch.len() > TOUCHED_MAX || self.patches.bytes() > PATCHES_MAX {
             self.overflowed = true;
@@ -93,7 +93,7 @@ impl Window {
     }
 
     /// Returns what the tail did to a key since the window opened.
-    pub fn row_state(&self, table: &str, key: &[u8]) -> RowState {
+    pub(crate) fn row_state(&self, table: &str, key: &[u8]) -> RowState {
         let hash = HASHER.hash_one((table, key));
         if self.overflowed || self.moved.contains(&hash) {
             RowState::Again

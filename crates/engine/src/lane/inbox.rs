@@ -13,21 +13,21 @@ use crate::lane::route::Work;
 
 /// The dispatcher's end of the queue.
 #[derive(Debug)]
-pub struct Feeder {
+pub(crate) struct Feeder {
     sender: Sender<Work>,
     wakeup: Arc<Notify>,
 }
 
 /// The lane's end of the queue.
 #[derive(Debug)]
-pub struct Inbox {
+pub(crate) struct Inbox {
     pub(crate) receiver: Receiver<Work>,
     /// Notified when work may have arrived.
     pub(crate) wakeup: Arc<Notify>,
 }
 
 /// Creates a queue into a lane, with room for `capacity` pieces of work.
-pub fn inbox(capacity: usize) -> (Feeder, Inbox) {
+pub(crate) fn inbox(capacity: usize) -> (Feeder, Inbox) {
     let (sender, receiver) = crossbeam_channel::bounded(capacity);
     let wakeup = Arc::new(Notify::new());
     (Feeder { sender, wakeup: Arc::clone(&wakeup) }, Inbox { receiver, wakeup })
@@ -39,7 +39,7 @@ impl Feeder {
     /// # Errors
     /// Stopped, if the lane has ended; the lane reports its own error. Bug, if the queue is full: it has room for every
     /// batch of the pool, plus some marks.
-    pub fn give(&self, work: Work) -> Result<()> {
+    pub(crate) fn give(&self, work: Work) -> Result<()> {
         self.sender.try_send(work).map_err(|error| match error {
             TrySendError::Disconnected(_) => Error::stopped(),
             TrySendError::Full(_) => {

@@ -22,7 +22,7 @@ use driftless_core::timing::Timing;
 use crate::clock::Clock;
 
 /// Sends the keepalives of one lane under one epoch.
-pub struct Keepalive {
+pub(crate) struct Keepalive {
     sink: Arc<dyn Sink>,
     pipeline: PipelineId,
     lane: u16,
@@ -38,7 +38,7 @@ pub struct Keepalive {
 
 impl Keepalive {
     /// Creates the keepalives of a lane that was just claimed under `epoch`.
-    pub fn new(
+    pub(crate) fn new(
         sink: Arc<dyn Sink>,
         pipeline: PipelineId,
         lane: u16,
@@ -51,17 +51,17 @@ impl Keepalive {
     }
 
     /// Notes that a commit was applied.
-    pub fn landed(&mut self) {
+    pub(crate) fn landed(&mut self) {
         self.last_change = self.clock.now();
     }
 
     /// Returns the time at which the next keepalive is due, unless a commit is applied before.
-    pub fn due(&self) -> Duration {
+    pub(crate) fn due(&self) -> Duration {
         self.last_change + self.interval
     }
 
     /// Waits for `work`, and sends keepalives until it is done.
-    pub async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
+    pub(crate) async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         loop {
             tokio::select! {
@@ -73,7 +73,7 @@ impl Keepalive {
     }
 
     /// Sends a keepalive if one is due. Waits no longer than the interval.
-    pub async fn send_if_due(&mut self) {
+    pub(crate) async fn send_if_due(&mut self) {
         if self.pending.is_some() || self.due() <= self.clock.now() {
             self.next().await;
         }

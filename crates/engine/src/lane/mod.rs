@@ -10,13 +10,13 @@
 //! While the sink is busy, the lane collects arriving changes for the next commit. So commits grow when the sink is the
 //! slower side, and stay small when it is not. [`take`] decides where a commit ends.
 
-pub mod coalesce;
+pub(crate) mod coalesce;
 pub mod host;
-pub mod inbox;
-pub mod keepalive;
-pub mod patches;
+pub(crate) mod inbox;
+pub(crate) mod keepalive;
+pub(crate) mod patches;
 pub mod progress;
-pub mod read_ahead;
+pub(crate) mod read_ahead;
 pub mod route;
 pub mod runner;
 mod take;
@@ -154,7 +154,7 @@ impl Lane {
 
     /// Sets whether the runner may replace patches by whole rows from the source. If so, the lane reserves
     /// `PATCH_BYTES` extra for each patch, so fewer patches fit into a commit.
-    pub fn expect_rows(&mut self, whole: bool) {
+    pub(crate) fn expect_rows(&mut self, whole: bool) {
         self.coalescer.patch_bytes = if whole { PATCH_BYTES } else { 0 };
     }
 
@@ -242,7 +242,7 @@ impl Lane {
     }
 
     /// Returns the sequence number up to which everything is durable, or `None` if anything is in flight or held back.
-    pub fn idle_seq(&self) -> Option<u64> {
+    pub(crate) fn idle_seq(&self) -> Option<u64> {
         let idle = self.in_flight.is_empty() && self.upto.is_empty() && self.coalescer.len() == 0 && !self.staged;
         idle.then_some(self.taken_seq)
     }

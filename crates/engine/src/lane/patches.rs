@@ -37,7 +37,7 @@ use crate::lane::read_ahead::ReadAhead;
 /// Only hashes of the keys are stored. A hash collision can make the sink refuse a patch, but never write a wrong row.
 // LIMIT: nine bytes for each key of one transaction, and only until the sink is consistent.
 #[derive(Debug, Default)]
-pub struct Staged(HashMap<String, Touched>);
+pub(crate) struct Staged(HashMap<String, Touched>);
 
 #[derive(Debug, Default)]
 struct Touched {
@@ -50,7 +50,7 @@ const HASHER: FixedState = FixedState::with_seed(0x0073_7461_6765);
 
 impl Staged {
     /// Records staged changes.
-    pub fn note(&mut self, changes: &Changes) {
+    pub(crate) fn note(&mut self, changes: &Changes) {
         for row in changes.iter() {
             if !self.0.contains_key(&row.table.name) {
                 self.0.insert(row.table.name.clone(), Touched::default());
@@ -66,7 +66,7 @@ impl Staged {
     }
 
     /// Forgets the staged changes after their commit.
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.0.clear();
     }
 
@@ -78,7 +78,7 @@ impl Staged {
 }
 
 /// Reads the rows that patches need, from both stores.
-pub struct Patches {
+pub(crate) struct Patches {
     pub(crate) source: Arc<dyn Source>,
     pub(crate) source_store: Arc<dyn Store>,
     pub(crate) sink_store: Arc<dyn Store>,
@@ -86,7 +86,7 @@ pub struct Patches {
 
 impl Patches {
     /// Returns whether any change is a patch.
-    pub fn any(changes: &Changes) -> bool {
+    pub(crate) fn any(changes: &Changes) -> bool {
         changes.iter().any(|row| row.op == Op::Patch)
     }
 
@@ -94,7 +94,7 @@ impl Patches {
     /// their row's key, or whose row is neither in the sink nor staged. If the sink has become consistent meanwhile,
     /// replaces nothing. The caller must have committed or staged all earlier changes.
     // LIMIT: the rows that are read stay in memory until the commit is durable; see `lane::PATCH_BYTES`.
-    pub async fn resolve(&self, changes: &Changes, staged: &Staged, ahead: &ReadAhead) -> Result<Changes> {
+    pub(crate) async fn resolve(&self, changes: &Changes, staged: &Staged, ahead: &ReadAhead) -> Result<Changes> {
         let mut resolved = changes.clone();
         let mut to_read = Vec::new();
         for (table, patches) in by_table(changes) {

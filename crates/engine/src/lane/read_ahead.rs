@@ -63,7 +63,7 @@ impl ReadAhead {
     }
 
     /// Sets whether the sink is consistent, when a session or a resync starts.
-    pub fn set_consistent(&self, consistent: bool) {
+    pub(crate) fn set_consistent(&self, consistent: bool) {
         self.state().consistent = consistent;
     }
 }

@@ -340,7 +340,7 @@ async fn unless_stop_times_out<T>(
 }
 
 /// Runs a lane on the calling thread, until its inbox is closed, the lane fails, or the session is over.
-pub fn run_on_thread(mut runner: Runner, runtime: &tokio::runtime::Handle) -> Result<()> {
+pub(crate) fn run_on_thread(mut runner: Runner, runtime: &tokio::runtime::Handle) -> Result<()> {
     let pipeline: Arc<str> = runner.report.pipeline.as_str().into();
     loop {
         let fed = runner.receive();

@@ -39,7 +39,7 @@ pub(crate) const SECOND: Micros = 1_000_000;
 
 /// Reads when the leases of one cluster end.
 #[derive(Clone)]
-pub struct Leases(Cluster);
+pub(crate) struct Leases(Cluster);
 
 /// The cached answers about one cluster's leases, shared by all users of the connection.
 pub(crate) struct LeaseCache {
@@ -69,7 +69,7 @@ struct Cached {
 
 /// When a lease ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaseEnd {
+pub(crate) enum LeaseEnd {
     /// The time at which the lease ends unless it is renewed, and the lease's full TTL in seconds.
     At(Micros, u32),
     /// The lease does not exist, or it has ended and etcd is about to delete its keys.
@@ -78,7 +78,7 @@ pub enum LeaseEnd {
 
 /// etcd's answer about one lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeaseInfo {
+pub(crate) struct LeaseInfo {
     /// When the lease ends.
     pub ends: LeaseEnd,
     /// The stored keys under the lease, if they were requested.
@@ -87,13 +87,13 @@ pub struct LeaseInfo {
 
 impl Leases {
     /// Creates a lease reader for this cluster. Makes no request yet.
-    pub fn new(cluster: &Cluster) -> Self {
+    pub(crate) fn new(cluster: &Cluster) -> Self {
         Self(cluster.clone())
     }
 
     /// Records the Raft term of an etcd response. If the term is new, clears the cache, because a new leader resets
     /// every lease to its full TTL.
-    pub fn observe_term(&self, term: u64) {
+    pub(crate) fn observe_term(&self, term: u64) {
         let cache = self.0.cache();
         // ORDERING: Relaxed: a caller that sees a new term late only reads its leases a little later.
         let before = cache.term.fetch_max(term, Ordering::Relaxed);
@@ -103,20 +103,20 @@ impl Leases {
     }
 
     /// Returns the highest Raft term seen in an etcd response; 0 before the first response.
-    pub fn term(&self) -> u64 {
+    pub(crate) fn term(&self) -> u64 {
         // ORDERING: Relaxed, as in `observe_term`.
         self.0.cache().term.load(Ordering::Relaxed)
     }
 
     /// Returns when each of these leases ends. If the cluster does not answer, retries for up to `limit`, because the
     /// caller holds events that the watch will not send again.
-    pub async fn ends_within(&self, leases: &BTreeSet<i64>, limit: Duration) -> Result<HashMap<i64, LeaseEnd>> {
+    pub(crate) async fn ends_within(&self, leases: &BTreeSet<i64>, limit: Duration) -> Result<HashMap<i64, LeaseEnd>> {
         let should_retry = |ends: &Result<_>| ends.as_ref().is_err_and(|error| error.fault() == Fault::Transient);
         Backoff::new(RETRY_PAUSE, RETRY_PAUSE).within(limit).retry(|| self.ends(leases), should_retry).await
     }
 
     /// Returns when each of these leases ends. Asks the cluster only if there is no valid cached answer.
-    pub async fn ends(&self, leases: &BTreeSet<i64>) -> Result<HashMap<i64, LeaseEnd>> {
+    pub(crate) async fn ends(&self, leases: &BTreeSet<i64>) -> Result<HashMap<i64, LeaseEnd>> {
         let mut answers = HashMap::with_capacity(leases.len());
         let mut open = Vec::new();
         {
@@ -137,7 +137,7 @@ impl Leases {
     }
 
     /// Asks when one lease ends, and caches the answer. `keys`: also asks which stored keys are under the lease.
-    pub async fn ask(&self, lease: i64, keys: bool) -> Result<(i64, LeaseInfo)> {
+    pub(crate) async fn ask(&self, lease: i64, keys: bool) -> Result<(i64, LeaseInfo)> {
         let cache = self.0.cache();
         let wait = cache.limiter.lock().next(Instant::now());
         tokio::time::sleep_until(wait).await;

@@ -30,13 +30,13 @@ use crate::tls;
 use crate::version::{OLDEST, STATUS_ROOT_ONLY, Version};
 
 /// LIMIT: the largest response that driftless accepts. etcd advises values of up to 1.5 MiB, and pages are far smaller.
-pub const MAX_ANSWER: usize = 32 << 20;
+pub(crate) const MAX_ANSWER: usize = 32 << 20;
 /// If all reachable peers belong to a different cluster for this long, driftless assumes that the original cluster was
 /// replaced. Until then, the original may just be down.
 const REPLACED_AFTER: Duration = Duration::from_secs(60);
 
 /// The result of a call of the client library.
-pub type Reply<T> = Result<T, ClientError>;
+pub(crate) type Reply<T> = Result<T, ClientError>;
 
 /// A cluster and its configured peers. Cheap to clone; all clones share one connection.
 #[derive(Clone)]
@@ -261,7 +261,7 @@ impl Cluster {
     /// Sends a request that is safe to repeat, and tries the next peer if one does not answer. Returns connection
     /// errors in the outer result. Unlike [`Cluster::ask`], returns etcd's own errors untranslated, in the inner
     /// result.
-    pub async fn try_ask<T, F>(&self, attempt: &str, request: impl Fn(Connection) -> F) -> Result<Reply<T>>
+    pub(crate) async fn try_ask<T, F>(&self, attempt: &str, request: impl Fn(Connection) -> F) -> Result<Reply<T>>
     where
         F: Future<Output = Reply<T>>,
     {

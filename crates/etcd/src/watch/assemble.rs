@@ -22,7 +22,7 @@ const HELD_MAX: usize = 128 << 20;
 
 /// What a response of the watch means for the stream.
 #[derive(Debug, PartialEq)]
-pub enum Update {
+pub(crate) enum Update {
     /// The watch was created.
     Created,
     /// The response shows that the watch is alive, but does not advance the stream.
@@ -39,7 +39,7 @@ pub enum Update {
 
 /// Joins the responses of one watch into whole revisions.
 #[derive(Debug)]
-pub struct Assembler {
+pub(crate) struct Assembler {
     /// The last revision that was delivered whole.
     cursor: i64,
     /// Whether the server's progress notifications are reliable, so that the stream can resume from their revision.
@@ -53,17 +53,17 @@ pub struct Assembler {
 impl Assembler {
     /// Creates an assembler for a watch that begins after the revision `cursor`. `in_order`: the server's progress
     /// notifications are reliable. `dense`: all keys are watched.
-    pub fn new(cursor: i64, in_order: bool, dense: bool) -> Self {
+    pub(crate) fn new(cursor: i64, in_order: bool, dense: bool) -> Self {
         Self { cursor, in_order, dense, held: Vec::new(), bytes: 0 }
     }
 
     /// Returns the last revision that was delivered whole.
-    pub fn cursor(&self) -> i64 {
+    pub(crate) fn cursor(&self) -> i64 {
         self.cursor
     }
 
     /// Skips everything up to the revision `cursor`, because another watch delivered it.
-    pub fn skip_to(&mut self, cursor: i64) {
+    pub(crate) fn skip_to(&mut self, cursor: i64) {
         self.cursor = self.cursor.max(cursor);
     }
 
@@ -72,7 +72,7 @@ impl Assembler {
     /// # Errors
     /// Transient when answers are out of order or one is missing: the caller must open another watch. Rejected for a
     /// revision that is too large.
-    pub fn take(&mut self, answer: PbWatchResponse) -> Result<Update> {
+    pub(crate) fn take(&mut self, answer: PbWatchResponse) -> Result<Update> {
         if answer.compact_revision > 0 {
             return Ok(Update::Compacted(answer.compact_revision));
         }

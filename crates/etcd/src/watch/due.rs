@@ -25,7 +25,7 @@ const GONE: Duration = Duration::from_secs(10);
 
 /// The leases of a stream, in the order in which they are read again.
 #[derive(Debug, Default)]
-pub struct LeaseSchedule {
+pub(crate) struct LeaseSchedule {
     leases: HashMap<i64, Lease>,
     order: BTreeSet<(Instant, i64)>,
     /// Leases that wait to be tracked, because the schedule already holds [`MAX_TRACKED`] leases.
@@ -45,7 +45,7 @@ struct Lease {
 
 impl LeaseSchedule {
     /// Notes that the stream delivers one key of the lease, with the expiry `ends`.
-    pub fn delivered(&mut self, lease: i64, ends: LeaseEnd, now: Instant, wall: Micros) {
+    pub(crate) fn delivered(&mut self, lease: i64, ends: LeaseEnd, now: Instant, wall: Micros) {
         match self.leases.get(&lease) {
             // The stream has not delivered the lease's other keys with this end yet.
             Some(known) if known.delivered != ends => self.set(lease, Lease { due: now, ..*known }),
@@ -64,7 +64,7 @@ impl LeaseSchedule {
 
     /// Takes up to `most` leases that are due to be read. The caller must pass each to [`LeaseSchedule::answered`] or
     /// [`LeaseSchedule::failed`].
-    pub fn take(&mut self, now: Instant, most: usize) -> Vec<i64> {
+    pub(crate) fn take(&mut self, now: Instant, most: usize) -> Vec<i64> {
         let due: Vec<i64> =
             self.order.iter().take_while(|(at, _)| *at <= now).take(most).map(|(_, lease)| *lease).collect();
         for lease in &due {
@@ -77,7 +77,7 @@ impl LeaseSchedule {
 
     /// Records etcd's answer about a lease that [`LeaseSchedule::take`] returned. Returns true if the lease now ends at
     /// a different time: the stream must then deliver all its keys again.
-    pub fn answered(&mut self, lease: i64, ends: LeaseEnd, now: Instant, wall: Micros) -> bool {
+    pub(crate) fn answered(&mut self, lease: i64, ends: LeaseEnd, now: Instant, wall: Micros) -> bool {
         let Some(known) = self.leases.get(&lease).copied() else { return false };
         if ends == LeaseEnd::Gone {
             let late = known.late.max(now + 2 * GONE);
@@ -93,14 +93,14 @@ impl LeaseSchedule {
     }
 
     /// Notes that the request about `lease` failed. [`LeaseSchedule::take`] had returned this lease.
-    pub fn failed(&mut self, lease: i64, now: Instant) {
+    pub(crate) fn failed(&mut self, lease: i64, now: Instant) {
         if let Some(known) = self.leases.get(&lease) {
             self.set(lease, Lease { due: now + Duration::from_secs(1), ..*known });
         }
     }
 
     /// Makes every lease due, because a new leader may have extended them all.
-    pub fn all(&mut self, now: Instant) {
+    pub(crate) fn all(&mut self, now: Instant) {
         let leases: Vec<i64> = self.order.iter().map(|(_, lease)| *lease).collect();
         for lease in leases {
             if let Some(known) = self.leases.get(&lease) {
@@ -110,17 +110,17 @@ impl LeaseSchedule {
     }
 
     /// Returns when the next lease is due.
-    pub fn next(&self) -> Option<Instant> {
+    pub(crate) fn next(&self) -> Option<Instant> {
         self.order.first().map(|(at, _)| *at)
     }
 
     /// Returns how many leases were not read again in time.
-    pub fn overdue(&self, now: Instant) -> usize {
+    pub(crate) fn overdue(&self, now: Instant) -> usize {
         self.beyond.len() + self.late(now)
     }
 
     /// Returns how many tracked leases became overdue before the time `at`, and have not been read since.
-    pub fn late(&self, at: Instant) -> usize {
+    pub(crate) fn late(&self, at: Instant) -> usize {
         self.leases.values().filter(|lease| lease.late < at && lease.delivered != LeaseEnd::Gone).count()
     }
 

@@ -14,7 +14,7 @@ const POLL_BEHIND: Duration = Duration::from_millis(100);
 
 /// What the task must do next with its watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
+pub(crate) enum Action {
     /// Do nothing until this time.
     Wait(Instant),
     /// Request the watch's progress and the cluster's newest revision.
@@ -25,7 +25,7 @@ pub enum Action {
 
 /// The state of one watch.
 #[derive(Debug)]
-pub struct Health {
+pub(crate) struct Health {
     /// Whether this server answers progress requests on an idle watch.
     answers: bool,
     /// Whether the watch learns of every revision of the cluster, through an event or a progress notification. If not,
@@ -48,7 +48,7 @@ pub struct Health {
 impl Health {
     /// Creates the state of a new watch that begins after the revision `cursor`. `answers`: the server answers progress
     /// requests on an idle watch. `reaches`: the watch learns of every revision of the cluster.
-    pub fn new(now: Instant, cursor: i64, answers: bool, reaches: bool, timing: &Timing) -> Self {
+    pub(crate) fn new(now: Instant, cursor: i64, answers: bool, reaches: bool, timing: &Timing) -> Self {
         Self {
             quiet: timing.periods.quiet_watch,
             timeout: timing.limits.watch,
@@ -64,7 +64,7 @@ impl Health {
     }
 
     /// Notes that the watch answered, and has reached the revision `cursor`.
-    pub fn on_answer(&mut self, now: Instant, cursor: i64) {
+    pub(crate) fn on_answer(&mut self, now: Instant, cursor: i64) {
         (self.last_answer, self.unanswered_since) = (now, None);
         if cursor > self.cursor {
             self.cursor = cursor;
@@ -73,7 +73,7 @@ impl Health {
     }
 
     /// Notes that the cluster has reached `revision`, so the watch must reach it, too.
-    pub fn raise_target(&mut self, now: Instant, revision: i64) {
+    pub(crate) fn raise_target(&mut self, now: Instant, revision: i64) {
         self.target = self.target.max(revision);
         if self.target > self.cursor && self.behind.is_none() {
             self.behind = Some(now);
@@ -81,24 +81,24 @@ impl Health {
     }
 
     /// Notes that a progress request was sent.
-    pub fn asked(&mut self, now: Instant) {
+    pub(crate) fn asked(&mut self, now: Instant) {
         self.asked = Some(now);
         self.unanswered_since.get_or_insert(now);
     }
 
     /// Restarts the timeouts after a slow consumer blocked the task, which did not read the watch meanwhile.
-    pub fn resume(&mut self, now: Instant) {
+    pub(crate) fn resume(&mut self, now: Instant) {
         (self.last_answer, self.unanswered_since) = (now, None);
         self.behind = self.behind.map(|_| now);
     }
 
     /// Returns whether the watch is known to be behind.
-    pub fn is_behind(&self) -> bool {
+    pub(crate) fn is_behind(&self) -> bool {
         self.behind.is_some()
     }
 
     /// Returns what the task must do next.
-    pub fn next_action(&self, now: Instant) -> Action {
+    pub(crate) fn next_action(&self, now: Instant) -> Action {
         if self.answers && self.unanswered_since.is_some_and(|since| now >= since + self.timeout) {
             return Action::GiveUp("the watch no longer answers");
         }

@@ -13,10 +13,10 @@
 //! | `tail` | opens the stream that the engine reads |
 
 mod ahead;
-pub mod assemble;
-pub mod due;
+pub(crate) mod assemble;
+pub(crate) mod due;
 mod follow;
-pub mod health;
+pub(crate) mod health;
 mod link;
 mod refresh;
 mod shared;

@@ -11,11 +11,11 @@ const MOST: usize = 512;
 
 /// A sparse index of a journal, oldest first. Each entry is (checkpoint at the end of a frame, the frame's sequence).
 #[derive(Debug, Default)]
-pub struct FrameIndex(Vec<(Checkpoint, u64)>);
+pub(crate) struct FrameIndex(Vec<(Checkpoint, u64)>);
 
 impl FrameIndex {
     /// Remembers that the partitions are at `reached` at the end of the frame `sequence`.
-    pub fn note(&mut self, reached: &Checkpoint, sequence: u64) {
+    pub(crate) fn note(&mut self, reached: &Checkpoint, sequence: u64) {
         let at = self.0.partition_point(|(_, known)| *known < sequence);
         if self.0.get(at).is_some_and(|(_, known)| *known == sequence) {
             return;
@@ -32,7 +32,7 @@ impl FrameIndex {
 
     /// Removes the partitions `gone` from all entries. Otherwise a destination whose checkpoint no longer lists these
     /// partitions would seem to be behind every entry.
-    pub fn forget(&mut self, gone: &[PartitionId]) {
+    pub(crate) fn forget(&mut self, gone: &[PartitionId]) {
         for (reached, _) in &mut self.0 {
             reached.retain(|partition| !gone.contains(partition));
         }
@@ -40,7 +40,7 @@ impl FrameIndex {
 
     /// Returns the first frame that a destination needs if it has everything up to `upto`. Returns `None` if the
     /// destination has not reached any entry.
-    pub fn needs(&self, upto: &Checkpoint) -> Option<u64> {
+    pub(crate) fn needs(&self, upto: &Checkpoint) -> Option<u64> {
         self.0.iter().rev().find(|(reached, _)| upto.covers(reached)).map(|(_, sequence)| sequence + 1)
     }
 }

@@ -20,7 +20,7 @@ pub enum Ack {
 
 /// Tracks the checkpoint of each destination, to compute how much history the source may discard.
 #[derive(Debug)]
-pub struct Releases {
+pub(crate) struct Releases {
     ack: Ack,
     /// The checkpoint of each destination; `None` until it reports.
     sinks: BTreeMap<String, Option<Checkpoint>>,
@@ -30,25 +30,25 @@ pub struct Releases {
 
 impl Releases {
     /// Creates the state for the destinations `sinks`, whose checkpoints are not known yet.
-    pub fn new<'n>(ack: Ack, sinks: impl IntoIterator<Item = &'n str>) -> Self {
+    pub(crate) fn new<'n>(ack: Ack, sinks: impl IntoIterator<Item = &'n str>) -> Self {
         let sinks = sinks.into_iter().map(|name| (name.to_owned(), None)).collect();
         Self { ack, sinks, is_near_limit: false }
     }
 
     /// Notes that the destination `name` has everything up to `upto`.
-    pub fn set_checkpoint(&mut self, name: &str, upto: &Checkpoint) {
+    pub(crate) fn set_checkpoint(&mut self, name: &str, upto: &Checkpoint) {
         // Replace the whole checkpoint, so that partitions which the destination has forgotten disappear here, too.
         self.sinks.insert(name.to_owned(), Some(upto.clone()));
     }
 
     /// Returns the destinations that have reported, and their checkpoints.
-    pub fn sinks(&self) -> impl Iterator<Item = (&str, &Checkpoint)> {
+    pub(crate) fn sinks(&self) -> impl Iterator<Item = (&str, &Checkpoint)> {
         self.sinks.iter().filter_map(|(name, upto)| Some((name.as_str(), upto.as_ref()?)))
     }
 
     /// Returns the positions up to which the source may forget its history. `durable` is the journal's durable end. If
     /// a partition is missing from the result, the source must keep that partition's whole history.
-    pub fn upto(&self, durable: &Checkpoint) -> Checkpoint {
+    pub(crate) fn upto(&self, durable: &Checkpoint) -> Checkpoint {
         if self.ack == Ack::Journal || self.is_near_limit {
             return durable.clone();
         }

@@ -11,7 +11,7 @@ use driftless_core::model::Batch;
 
 /// The result of looking up a batch by its number.
 #[derive(Debug)]
-pub enum Slot {
+pub(crate) enum Slot {
     /// The ring holds the batch.
     Here(Arc<Batch>),
     /// The ring has dropped the batch; the journal has it.
@@ -22,7 +22,7 @@ pub enum Slot {
 
 /// The newest batches of a source, in the order in which they arrived.
 #[derive(Debug)]
-pub struct Ring {
+pub(crate) struct Ring {
     kept: VecDeque<Arc<Batch>>,
     /// The number of the oldest batch in the ring, or of the next batch if the ring is empty.
     first: u64,
@@ -35,29 +35,29 @@ pub struct Ring {
 impl Ring {
     /// Creates a ring that keeps up to `keep` durable batches, and all batches that the journal does not durably hold
     /// yet.
-    pub fn new(keep: usize) -> Self {
+    pub(crate) fn new(keep: usize) -> Self {
         Self { kept: VecDeque::new(), first: 1, durable: 0, keep }
     }
 
     /// Adds the next batch, and returns its number.
-    pub fn push(&mut self, batch: Arc<Batch>) -> u64 {
+    pub(crate) fn push(&mut self, batch: Arc<Batch>) -> u64 {
         self.kept.push_back(batch);
         self.last()
     }
 
     /// Returns the number of the newest batch, or 0 before the first one.
-    pub fn last(&self) -> u64 {
+    pub(crate) fn last(&self) -> u64 {
         self.first + self.kept.len() as u64 - 1
     }
 
     /// Returns the number of the last batch that the journal durably holds.
-    pub fn durable(&self) -> u64 {
+    pub(crate) fn durable(&self) -> u64 {
         self.durable
     }
 
     /// Notes that the journal durably holds all batches up to number `upto`. Drops the oldest durable batches if the
     /// ring has more than it should keep.
-    pub fn settle(&mut self, upto: u64) {
+    pub(crate) fn settle(&mut self, upto: u64) {
         assert!(
             upto >= self.durable && upto <= self.last(),
             "the durable end must not move back, nor beyond the newest batch"
@@ -71,7 +71,7 @@ impl Ring {
     }
 
     /// Looks up the batch `number`.
-    pub fn get(&self, number: u64) -> Slot {
+    pub(crate) fn get(&self, number: u64) -> Slot {
         let Some(at) = number.checked_sub(self.first) else { return Slot::Gone };
         let found = usize::try_from(at).ok().and_then(|at| self.kept.get(at));
         found.map_or(Slot::Coming, |batch| Slot::Here(Arc::clone(batch)))

@@ -14,7 +14,7 @@ use crate::conn::translate;
 
 /// A server's settings by name, and how many slots and replication connections are in use.
 #[derive(Clone, Debug, Default)]
-pub struct Facts {
+pub(crate) struct Facts {
     settings: BTreeMap<String, String>,
     slots: i64,
     senders: i64,
@@ -25,7 +25,7 @@ pub struct Facts {
 
 /// The hosting provider of a server, detected from provider-specific settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Provider {
+pub(crate) enum Provider {
     /// A self-hosted server, whose settings can be changed with `alter system`.
     SelfHosted,
     /// Amazon RDS or Aurora.
@@ -38,7 +38,7 @@ pub enum Provider {
 
 impl Facts {
     /// Reads the facts from the server. The stream's own `slot` does not count as used.
-    pub async fn read(client: &Client, slot: &str) -> Result<Self> {
+    pub(crate) async fn read(client: &Client, slot: &str) -> Result<Self> {
         let read = async {
             let sql = "select name, setting from pg_catalog.pg_settings where name in ('server_version_num', 'wal_level', \
                  'max_replication_slots', 'max_wal_senders', 'max_slot_wal_keep_size', 'wal_sender_timeout', \
@@ -65,7 +65,7 @@ impl Facts {
         self.text(name).parse().unwrap_or(0)
     }
 
-    pub fn provider(&self) -> Provider {
+    pub(crate) fn provider(&self) -> Provider {
         let has = |prefix: &str| self.settings.keys().any(|name| name.starts_with(prefix));
         if has("rds.") {
             Provider::Rds
@@ -80,7 +80,7 @@ impl Facts {
 
     /// Returns instructions for changing the setting `name` to `value` at this provider. Set `restart` if the
     /// change needs a restart of the server.
-    pub fn how_to_set(&self, name: &str, value: &str, restart: bool) -> String {
+    pub(crate) fn how_to_set(&self, name: &str, value: &str, restart: bool) -> String {
         let then = if restart { ", then restart the server" } else { "; select pg_reload_conf()" };
         match self.provider() {
             Provider::SelfHosted => format!("alter system set {name} = {value}{then}"),
@@ -91,7 +91,7 @@ impl Facts {
     }
 
     /// Returns instructions for letting driftless change `settings`, which only superusers may change by default.
-    pub fn how_to_allow(&self, settings: &str) -> String {
+    pub(crate) fn how_to_allow(&self, settings: &str) -> String {
         if self.number("server_version_num") < 150_000 {
             return format!("connect as a superuser: before PostgreSQL 15 no other role may change {settings}");
         }
@@ -100,7 +100,7 @@ impl Facts {
 }
 
 /// Checks whether driftless supports the server's version.
-pub fn version(facts: &Facts) -> Finding {
+pub(crate) fn version(facts: &Facts) -> Finding {
     let number = facts.number("server_version_num");
     let (major, minor) = (number / 10_000, number % 10_000);
     if major >= 13 {
@@ -111,7 +111,7 @@ pub fn version(facts: &Facts) -> Finding {
 }
 
 /// Checks whether driftless can follow changes with these settings.
-pub fn logical(facts: &Facts) -> Vec<Finding> {
+pub(crate) fn logical(facts: &Facts) -> Vec<Finding> {
     let mut findings = Vec::new();
     let level = facts.text("wal_level");
     let fix = match facts.provider() {
@@ -165,7 +165,7 @@ pub fn logical(facts: &Facts) -> Vec<Finding> {
 
 /// Whether commits at a server may wait until the client `application_name` confirms them. `standbys` is the server's
 /// `synchronous_standby_names`. Syntax: <https://www.postgresql.org/docs/current/runtime-config-replication.html>.
-pub fn waits_for(standbys: &str, application_name: &str) -> bool {
+pub(crate) fn waits_for(standbys: &str, application_name: &str) -> bool {
     let is_ours = |name: &str| name == "*" || name.eq_ignore_ascii_case(application_name);
     standbys.split('"').enumerate().any(|(index, piece)| match index % 2 {
         0 => piece.split(|c: char| c.is_whitespace() || matches!(c, '(' | ')' | ',')).any(is_ours),
@@ -174,7 +174,7 @@ pub fn waits_for(standbys: &str, application_name: &str) -> bool {
 }
 
 /// Reports an error if the source treats driftless as a synchronous standby, so that commits wait for the destination.
-pub fn synchronous(facts: &Facts, application_name: &str) -> Option<Finding> {
+pub(crate) fn synchronous(facts: &Facts, application_name: &str) -> Option<Finding> {
     waits_for(facts.text("synchronous_standby_names"), application_name).then(|| {
         Finding::error(
             "synchronous_standby_names includes driftless: commits at the source may wait for the destination, and \
@@ -185,7 +185,7 @@ pub fn synchronous(facts: &Facts, application_name: &str) -> Option<Finding> {
 }
 
 /// Checks the limits for the WAL of a slot. Without a limit, a stopped stream can fill the source's disk.
-pub fn retention(facts: &Facts, max_retained: u64) -> Vec<Finding> {
+pub(crate) fn retention(facts: &Facts, max_retained: u64) -> Vec<Finding> {
     let mut findings = Vec::new();
     // The server's limit, in MB. driftless has a limit too, but only while it runs.
     let limit = facts.number("max_slot_wal_keep_size");

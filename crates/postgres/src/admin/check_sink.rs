@@ -22,7 +22,7 @@ async fn query_bool(client: &Client, sql: &str) -> Result<bool> {
 }
 
 /// Checks whether the server accepts writes.
-pub async fn writable(client: &Client) -> Result<Finding> {
+pub(crate) async fn writable(client: &Client) -> Result<Finding> {
     Ok(match query_bool(client, "select pg_catalog.pg_is_in_recovery()").await? {
         true => Finding::error("the server is a standby and takes no writes", "name the primary in `dst`"),
         false => Finding::note("the server takes writes"),
@@ -31,7 +31,7 @@ pub async fn writable(client: &Client) -> Result<Finding> {
 
 /// Checks whether schema `driftless` exists or can be created, and whether the role may use its tables. Another role
 /// may have created them.
-pub async fn checkpoint_schema(client: &Client, facts: &Facts) -> Result<Finding> {
+pub(crate) async fn checkpoint_schema(client: &Client, facts: &Facts) -> Result<Finding> {
     let role = quoted(&facts.role);
     let use_it = format!("grant usage, create on schema driftless to {role}");
     if query_bool(client, "select pg_catalog.to_regnamespace('driftless') is null").await? {
@@ -61,7 +61,7 @@ pub async fn checkpoint_schema(client: &Client, facts: &Facts) -> Result<Finding
 
 /// Checks whether the role may change the log settings. By default the server logs failed statements, which can expose
 /// rows.
-pub async fn log_settings(client: &Client, facts: &Facts) -> Result<Finding> {
+pub(crate) async fn log_settings(client: &Client, facts: &Facts) -> Result<Finding> {
     let tried = "begin; set local log_min_messages = fatal; set local log_min_error_statement = panic; \
          set local log_error_verbosity = terse";
     let tried = client.batch_execute(tried).await;
@@ -77,7 +77,7 @@ pub async fn log_settings(client: &Client, facts: &Facts) -> Result<Finding> {
 }
 
 /// Checks whether the server logs the parameters of statements. If it does, its log shows rows with all their values.
-pub async fn parameters(client: &Client, facts: &Facts, layout: Layout) -> Result<Finding> {
+pub(crate) async fn parameters(client: &Client, facts: &Facts, layout: Layout) -> Result<Finding> {
     client.batch_execute("begin").await.map_err(failed)?;
     let logs_parameters = guard(client).await;
     client.batch_execute("rollback").await.map_err(failed)?;
@@ -127,7 +127,7 @@ async fn replica_triggers(client: &Client) -> Result<Vec<Finding>> {
 
 /// Checks whether driftless can turn off triggers and foreign keys for the rows that it writes. If not, lists the
 /// tables that have triggers or foreign keys.
-pub async fn replica_role(client: &Client, facts: &Facts) -> Result<Vec<Finding>> {
+pub(crate) async fn replica_role(client: &Client, facts: &Facts) -> Result<Vec<Finding>> {
     let tried = client.batch_execute("begin; set local session_replication_role = replica").await;
     client.batch_execute("rollback").await.map_err(failed)?;
     if tried.is_ok() {
@@ -157,7 +157,7 @@ pub async fn replica_role(client: &Client, facts: &Facts) -> Result<Vec<Finding>
 }
 
 /// Checks whether the role may write the existing tables and, in the Teleport layout, create a missing `kv`.
-pub async fn rights(client: &Client, options: &Options, facts: &Facts) -> Result<Vec<Finding>> {
+pub(crate) async fn rights(client: &Client, options: &Options, facts: &Facts) -> Result<Vec<Finding>> {
     let role = quoted(&facts.role);
     let scope = Scope::of(options)?;
     // Teleport finds its table through the search path.

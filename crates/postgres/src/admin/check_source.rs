@@ -15,7 +15,7 @@ use crate::options::Options;
 use crate::shape::Shape;
 
 /// Checks whether the role may open a replication connection, by trying it.
-pub async fn replication_right(endpoint: &Endpoint, facts: &Facts) -> Finding {
+pub(crate) async fn replication_right(endpoint: &Endpoint, facts: &Facts) -> Finding {
     let role = quoted(&facts.role);
     let fix = match facts.provider() {
         Provider::Rds => format!("grant rds_replication to {role}"),
@@ -35,7 +35,12 @@ pub async fn replication_right(endpoint: &Endpoint, facts: &Facts) -> Finding {
 }
 
 /// Checks the stream's replication slot. If there is none, checks whether driftless may create it.
-pub async fn slot(client: &Client, options: &Options, endpoint: &Endpoint, facts: &Facts) -> Result<Vec<Finding>> {
+pub(crate) async fn slot(
+    client: &Client,
+    options: &Options,
+    endpoint: &Endpoint,
+    facts: &Facts,
+) -> Result<Vec<Finding>> {
     let name = options.slot();
     let Some(state) = slot::inspect(client, &name).await? else {
         return Ok(vec![match options.manage_slot {
@@ -80,7 +85,7 @@ async fn has_standbys(client: &Client) -> Result<bool> {
 }
 
 /// Checks the replicated tables: keys, replica identities, the right to read, and the publication.
-pub async fn tables(client: &Client, options: &Options) -> Result<Vec<Finding>> {
+pub(crate) async fn tables(client: &Client, options: &Options) -> Result<Vec<Finding>> {
     let scope = Scope::of(options)?;
     let mut findings = keyless_tables(client, options).await?;
     let found = catalog::find(client, &scope, Need::Tail).await?;
@@ -213,7 +218,7 @@ async fn check_publication(
 }
 
 /// Finds transactions that would delay the creation of a slot.
-pub async fn open_transactions(client: &Client) -> Result<Vec<Finding>> {
+pub(crate) async fn open_transactions(client: &Client) -> Result<Vec<Finding>> {
     let sql = "select count(*) from pg_catalog.pg_stat_activity where backend_xid is not null \
          and xact_start < pg_catalog.now() - interval '1 minute'";
     let old: Result<i64, _> = client.query_one_scalar(sql, &[]).await;

@@ -43,7 +43,7 @@ async fn maintenance_session_if_missing(endpoint: &Endpoint) -> Result<Option<Cl
 ///
 /// # Errors
 /// Config, with the statement to run, if the role may not create it or the layout is raw.
-pub async fn create_if_missing(endpoint: &Endpoint, layout: Layout) -> Result<()> {
+pub(crate) async fn create_if_missing(endpoint: &Endpoint, layout: Layout) -> Result<()> {
     let Some(client) = maintenance_session_if_missing(endpoint).await? else { return Ok(()) };
     let (name, statement) = (&endpoint.info().dbname, statement(endpoint, layout));
     let missing = format!("cannot open database {name:?} at the destination: it does not exist");
@@ -68,7 +68,7 @@ pub async fn create_if_missing(endpoint: &Endpoint, layout: Layout) -> Result<()
 ///
 /// # Errors
 /// If the connection fails for any reason other than the missing database.
-pub async fn missing(endpoint: &Endpoint, layout: Layout) -> Result<Option<Finding>> {
+pub(crate) async fn missing(endpoint: &Endpoint, layout: Layout) -> Result<Option<Finding>> {
     let Some(client) = maintenance_session_if_missing(endpoint).await? else { return Ok(None) };
     let sql = "select rolcreatedb or rolsuper from pg_catalog.pg_roles where rolname = current_user";
     let may: Result<bool, _> = client.query_one_scalar(sql, &[]).await;

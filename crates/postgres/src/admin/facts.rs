@@ -44,7 +44,7 @@ where n.nspname = any($1) and ('pg_catalog.pg_proc'::regclass, f.oid) not in (se
 order by 1, 2";
 
 /// Returns how many seconds the server's clock is ahead of the local one, and the database's encoding.
-pub async fn clock_and_encoding(client: &Client) -> Result<(i64, String)> {
+pub(crate) async fn clock_and_encoding(client: &Client) -> Result<(i64, String)> {
     let failed = |error| translate(&error, "read the clock of a PostgreSQL server");
     let local_time = || SystemTime::UNIX_EPOCH.elapsed().map_or(0.0, |since| since.as_secs_f64());
     let before = local_time();
@@ -58,7 +58,7 @@ pub async fn clock_and_encoding(client: &Client) -> Result<(i64, String)> {
 
 /// Lists the objects that belong to `tables` or are in their schemas, but are not copied, such as triggers and views.
 /// Returns the kind and the name of each.
-pub async fn objects(client: &Client, tables: &[TableName]) -> Result<Vec<(String, String)>> {
+pub(crate) async fn objects(client: &Client, tables: &[TableName]) -> Result<Vec<(String, String)>> {
     let (schemas, names): (Vec<_>, Vec<_>) = tables.iter().map(|t| (t.schema.as_str(), t.name.as_str())).unzip();
     let failed = |error: tokio_postgres::Error| translate(&error, "list the objects that belong to tables");
     let rows = client.query(OBJECTS, &[&schemas, &names]).await.map_err(failed)?;

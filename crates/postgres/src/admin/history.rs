@@ -17,7 +17,7 @@ pub struct Fork {
 }
 
 /// Reads the text of a history file. Returns the forks, oldest first.
-pub fn parse(text: &str) -> Result<Vec<Fork>> {
+pub(crate) fn parse(text: &str) -> Result<Vec<Fork>> {
     let broken = || Error::corrupt("cannot read the timeline history of a PostgreSQL server: a line is malformed");
     text.lines()
         .map(|line| line.split('#').next().unwrap_or_default().trim())

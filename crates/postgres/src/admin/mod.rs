@@ -10,14 +10,14 @@
 //! driftless changes a source only if `manage` allows it. If not, it returns an error with the statement to run.
 
 pub mod check;
-pub mod database;
-pub mod facts;
+pub(crate) mod database;
+pub(crate) mod facts;
 pub mod head;
 pub mod prove;
 pub mod publication;
 pub mod slot;
 pub mod snapshot_position;
-pub mod unseen;
+pub(crate) mod unseen;
 
 mod check_settings;
 mod check_sink;

@@ -42,7 +42,7 @@ impl PublicationState {
     }
 
     /// Whether the publication has the options that driftless needs, and publishes `table` unfiltered.
-    pub fn streams_all_changes(&self, table: &TableName) -> bool {
+    pub(crate) fn streams_all_changes(&self, table: &TableName) -> bool {
         self.complete && self.publishes(&table.schema, &table.name)
     }
 
@@ -200,7 +200,7 @@ const NO_REPLICA_IDENTITY: &str = "c.relkind = 'r' and c.relreplident <> 'f' and
 
 /// Finds tables of the publication `name` whose updates and deletes the server refuses, because these tables have lost
 /// their key.
-pub async fn keyless_tables(client: &Client, name: &str) -> Result<Vec<TableName>> {
+pub(crate) async fn keyless_tables(client: &Client, name: &str) -> Result<Vec<TableName>> {
     let sql = format!(
         "select n.nspname::text, t.relname::text from pg_catalog.pg_publication p \
            join pg_catalog.pg_publication_rel r on r.prpubid = p.oid join pg_catalog.pg_class t on t.oid = r.prrelid \
@@ -215,7 +215,7 @@ pub async fn keyless_tables(client: &Client, name: &str) -> Result<Vec<TableName
 /// Removes from the publication `name` all tables that have lost their key. While such a table is published, the server
 /// refuses the application's updates of it. Does nothing if `manage` is false, or if the role may not alter the
 /// publication.
-pub async fn withdraw_keyless(client: &Client, name: &str, manage: bool) -> Result<()> {
+pub(crate) async fn withdraw_keyless(client: &Client, name: &str, manage: bool) -> Result<()> {
     let keyless = if manage { keyless_tables(client, name).await? } else { Vec::new() };
     if keyless.is_empty() {
         return Ok(());
@@ -247,7 +247,7 @@ pub async fn withdraw_keyless(client: &Client, name: &str, manage: bool) -> Resu
 }
 
 /// Returns the statement that takes `tables` out of the publication `name`.
-pub fn removal_statement(name: &str, tables: &[TableName]) -> String {
+pub(crate) fn removal_statement(name: &str, tables: &[TableName]) -> String {
     format!("alter publication {} drop table {}", quoted(name), list(tables))
 }
 
@@ -256,7 +256,7 @@ pub fn removal_statement(name: &str, tables: &[TableName]) -> String {
 ///
 /// # Errors
 /// PositionLost if the table has a key again. Refused if only an operator can take it out of the publication.
-pub async fn withdraw(client: &Client, (name, manage): (&str, bool), oid: u32) -> Result<()> {
+pub(crate) async fn withdraw(client: &Client, (name, manage): (&str, bool), oid: u32) -> Result<()> {
     withdraw_keyless(client, name, manage).await?;
     let sql = "select exists (select from pg_catalog.pg_publication_rel r \
          join pg_catalog.pg_publication p on p.oid = r.prpubid where p.pubname = $1 and r.prrelid = $2)";
@@ -286,7 +286,7 @@ async fn alter(client: &Client, lock_timeout: &str, sql: &str) -> Result<(), tok
 }
 
 /// Finds the tables in `tables`, and their partitions, whose updates would fail if they were published.
-pub async fn without_identity(client: &Client, tables: &BTreeSet<TableName>) -> Result<Vec<TableName>> {
+pub(crate) async fn without_identity(client: &Client, tables: &BTreeSet<TableName>) -> Result<Vec<TableName>> {
     let (schemas, names_of): (Vec<_>, Vec<_>) = tables.iter().map(|t| (t.schema.as_str(), t.name.as_str())).unzip();
     let sql = format!(
         "with wanted as (select c.oid from unnest($1::text[], $2::text[]) w(s, t) join pg_catalog.pg_namespace n on \

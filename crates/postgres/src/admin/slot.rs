@@ -18,7 +18,7 @@ use crate::ddl::literal;
 use crate::wire::lsn::Lsn;
 
 /// The only output plugin that driftless reads.
-pub const PLUGIN: &str = "pgoutput";
+pub(crate) const PLUGIN: &str = "pgoutput";
 
 /// The state of a slot, as the server shows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,7 +61,7 @@ impl SlotState {
 
     /// Whether an open transaction at the source keeps the slot from releasing WAL. The sign of this is that the slot
     /// retains a lot of WAL, although the reader has confirmed nearly all of it. `limit` is `max_retained`, in bytes.
-    pub fn is_held_back(&self, limit: u64) -> bool {
+    pub(crate) fn is_held_back(&self, limit: u64) -> bool {
         let (Some(restart), Some(confirmed), Some(retained)) = (self.restart, self.confirmed, self.retained) else {
             return false;
         };
@@ -71,7 +71,7 @@ impl SlotState {
 
     /// Fails if the slot `name` is not a permanent pgoutput slot, or if another process reads it. If this check fails,
     /// the caller must not drop the slot: the slot may hold changes that the sink still needs.
-    pub fn usable_by(&self, name: &str, application_name: &str) -> Result<()> {
+    pub(crate) fn usable_by(&self, name: &str, application_name: &str) -> Result<()> {
         let attempt = format!("use replication slot {name}");
         let advice = "choose another `name` for this pipeline, or drop the slot";
         let unusable = |why: &str| Err(Error::config(format!("cannot {attempt}: {why}; {advice}")));
@@ -141,7 +141,7 @@ const TERMINATE_SILENT_READER: &str = "select pg_catalog.pg_terminate_backend(pi
 
 /// Waits up to five seconds for an earlier process of this stream to release the slot, and returns the slot's state.
 /// Terminates the session of that process if it has gone silent (suspended, or cut off from the network).
-pub async fn wait_until_free(client: &Client, name: &str, application_name: &str) -> Result<Option<SlotState>> {
+pub(crate) async fn wait_until_free(client: &Client, name: &str, application_name: &str) -> Result<Option<SlotState>> {
     for _ in 0..BUSY_SLOT_POLLS.0 {
         let state = inspect(client, name).await?;
         let reader = state.as_ref().and_then(|state| state.reader.as_ref());

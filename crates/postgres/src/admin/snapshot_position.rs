@@ -47,9 +47,9 @@ impl SnapshotPosition {
     }
 }
 
-/// Takes a [`SnapshotPosition`]. First creates the publication and the slot, if they are missing or unusable. Each of `tables` must
-/// have a usable key. Set `followed` if this process is already reading the slot. The function then does not wait for
-/// the slot to become free.
+/// Takes a [`SnapshotPosition`]. First creates the publication and the slot, if they are missing or unusable. Each of
+/// `tables` must have a usable key. Set `followed` if this process is already reading the slot. The function then does
+/// not wait for the slot to become free.
 pub async fn snapshot_position(
     endpoint: &Endpoint,
     options: &Options,
@@ -111,7 +111,7 @@ pub async fn snapshot_position(
 }
 
 /// Returns the confirmed position of the stream's slot; `None` if the slot is missing or unusable.
-pub async fn confirmed_checkpoint(endpoint: &Endpoint, options: &Options) -> Result<Option<Checkpoint>> {
+pub(crate) async fn confirmed_checkpoint(endpoint: &Endpoint, options: &Options) -> Result<Option<Checkpoint>> {
     let client = endpoint.session(&Session::ADMIN).await?;
     let identity = head::identify(&mut endpoint.replication().await?).await?;
     let name = options.slot();
@@ -133,7 +133,7 @@ fn usable(state: Option<&SlotState>, name: &str, identity: &Identity, endpoint: 
 ///
 /// # Errors
 /// Config or Refused. Transient if an earlier session of this pipeline still holds the slot.
-pub fn refuse_foreign(state: &SlotState, name: &str, ours: &str, endpoint: &Endpoint) -> Result<()> {
+pub(crate) fn refuse_foreign(state: &SlotState, name: &str, ours: &str, endpoint: &Endpoint) -> Result<()> {
     if let Some(database) = state.database.as_deref().filter(|database| *database != ours) {
         return Err(Error::config(format!(
             "cannot use replication slot {name}: it belongs to database {database:?}; give this pipeline another `name`"
@@ -161,7 +161,7 @@ async fn has_transaction_older_than_publication(client: &Client, publication: &s
 }
 
 /// Returns whether all open transactions end within `patience`. If they do, taking a pin would be quick.
-pub async fn is_quick(client: &Client, patience: Duration) -> Result<bool> {
+pub(crate) async fn is_quick(client: &Client, patience: Duration) -> Result<bool> {
     match tokio::time::timeout(patience, wait_until_visible(client)).await {
         Ok(ended) => ended.map(|()| true),
         Err(_) => Ok(false),
@@ -177,14 +177,14 @@ async fn number(client: &Client, sql: &str) -> Result<Option<i64>> {
 /// Allocates a new transaction id. All open transactions have lower ids. A snapshot's `xmax` gives no such guarantee,
 /// because it is only one above the highest id that has *ended*. Returns `None` on a standby, where replayed changes
 /// are visible at once.
-pub async fn next_transaction_id(client: &Client) -> Result<Option<i64>> {
+pub(crate) async fn next_transaction_id(client: &Client) -> Result<Option<i64>> {
     let sql =
         "select case when not pg_catalog.pg_is_in_recovery() then pg_catalog.pg_current_xact_id()::text::int8 end";
     number(client, sql).await
 }
 
 /// Whether every transaction with an id below `next` has ended.
-pub async fn have_ended(client: &Client, next: i64) -> Result<bool> {
+pub(crate) async fn have_ended(client: &Client, next: i64) -> Result<bool> {
     let sql = "select pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::pg_catalog.text::int8";
     Ok(number(client, sql).await?.is_some_and(|oldest| oldest >= next))
 }
@@ -207,7 +207,7 @@ async fn wait_until_visible(client: &Client) -> Result<()> {
 
 /// Lists open transactions that have written something, as far as the role may see them:
 /// `process 4711 (open for 12 s)`.
-pub async fn open_transactions(client: &Client) -> Result<Vec<String>> {
+pub(crate) async fn open_transactions(client: &Client) -> Result<Vec<String>> {
     let sql = "select 'process ' || pid || ' (open for ' || extract(epoch from now() - xact_start)::int8 || ' s)' \
            from pg_catalog.pg_stat_activity where backend_xid is not null and pid <> pg_catalog.pg_backend_pid() \
          union all select 'prepared transaction in ' || database || ' (open for ' || \

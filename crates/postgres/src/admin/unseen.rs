@@ -30,7 +30,7 @@ const RELATIONS: &str = "select n.nspname::text, c.relname::text, c.relkind::tex
 
 /// Lists the source's data that is not copied. `everything` adds the tables that cannot be replicated and the sequences
 /// that the role may not read. (`driftless check` reports both kinds separately.)
-pub async fn of_source(client: &Client, patterns: &[Pattern], everything: bool) -> Result<Vec<Unseen>> {
+pub(crate) async fn of_source(client: &Client, patterns: &[Pattern], everything: bool) -> Result<Vec<Unseen>> {
     let mut all = Vec::new();
     let rows = client.query(RELATIONS, &[]).await.map_err(|error| translate(&error, ATTEMPT))?;
     for row in &rows {
@@ -76,7 +76,7 @@ pub async fn of_source(client: &Client, patterns: &[Pattern], everything: bool) 
 
 /// Lists how the destination's tables differ from the source's. With `count`, also counts the rows in which a generated
 /// column has a wrong value. Counting reads whole tables.
-pub async fn of_destination(source: &Client, sink: &Client, scope: &Scope, count: bool) -> Result<Vec<Unseen>> {
+pub(crate) async fn of_destination(source: &Client, sink: &Client, scope: &Scope, count: bool) -> Result<Vec<Unseen>> {
     let shapes = catalog::find(source, scope, Need::Scan).await?.tables;
     let theirs = catalog::counterparts(sink, &shapes).await?;
     let mut all = Vec::new();
@@ -172,7 +172,8 @@ async fn check_generated_column(
         format!("column {name:?} of table {table} is computed by the source, and {how} at the destination{rows}");
     let kind = &ours.column.type_name;
     let fix = format!(
-        "alter table {quoted} drop column {column}, add column {column} {kind} generated always as ({expression}) stored"
+        "alter table {quoted} drop column {column}, add column {column} {kind} generated always as ({expression}) \
+         stored"
     );
     Ok((is_ordinary || differ > 0).then(|| Unseen { rows: differ.unsigned_abs(), ..Unseen::new(what, fix) }))
 }

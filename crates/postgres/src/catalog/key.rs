@@ -12,7 +12,7 @@ use super::super::shape::{Column, Identity, Shape};
 
 /// The properties of an index that decide whether it is a usable key.
 #[derive(Clone, Debug, Default)]
-pub struct Candidate {
+pub(crate) struct Candidate {
     pub name: String,
     pub primary: bool,
     pub identity: bool,
@@ -55,7 +55,7 @@ impl Candidate {
 ///
 /// # Errors
 /// The reason why the table has no usable key, and how to fix that.
-pub fn choose<'c>(
+pub(crate) fn choose<'c>(
     shape: &Shape,
     candidates: &'c [Candidate],
     mismatched_partitions: &[String],

@@ -122,7 +122,7 @@ pub async fn find(client: &Client, scope: &Scope, need: Need) -> Result<Found> {
 ///
 /// # Errors
 /// Config if a table lacks a column of the source's key.
-pub async fn counterparts(client: &Client, sources: &[Shape]) -> Result<Vec<Shape>> {
+pub(crate) async fn counterparts(client: &Client, sources: &[Shape]) -> Result<Vec<Shape>> {
     in_transaction(client, async {
         let oids = read::named(client, sources).await?;
         let mut found = read::tables(client, &oids, Need::Columns).await?;
@@ -142,7 +142,7 @@ pub async fn counterparts(client: &Client, sources: &[Shape]) -> Result<Vec<Shap
 ///
 /// # Errors
 /// Config if the table differs from what Teleport creates.
-pub async fn teleport_counterpart(client: &Client) -> Result<Option<Shape>> {
+pub(crate) async fn teleport_counterpart(client: &Client) -> Result<Option<Shape>> {
     in_transaction(client, async {
         let Some(oid) = read::kv(client).await? else { return Ok(None) };
         teleport(client, oid, Need::Scan).await?.all().map(|mut tables| tables.pop())
@@ -189,7 +189,7 @@ fn adopt_key_and_format(shape: &mut Shape, source: &Shape) -> Result<()> {
 
 /// Reads the definitions of the tables `oids`, which must not be partitions. `binary` says whether the source encodes
 /// rows in binary form. Do not call it within a transaction.
-pub async fn by_oid(client: &Client, oids: &[u32], need: Need, binary: bool) -> Result<Found> {
+pub(crate) async fn by_oid(client: &Client, oids: &[u32], need: Need, binary: bool) -> Result<Found> {
     in_transaction(client, async {
         let mut found = read::tables(client, oids, need).await?;
         found.tables.iter_mut().for_each(|shape| set_form(shape, binary));
@@ -205,7 +205,7 @@ pub fn binary_is_portable(tables: &[Shape]) -> bool {
 }
 
 /// Sets whether a table's rows are encoded as binary or as text. A column whose type has no binary form stays text.
-pub fn set_form(shape: &mut Shape, binary: bool) {
+pub(crate) fn set_form(shape: &mut Shape, binary: bool) {
     shape.binary = binary;
     shape.columns.iter_mut().for_each(|column| column.binary = binary && column.sendable);
 }
@@ -271,7 +271,7 @@ pub async fn sequences(client: &Client, tables: &[u32], patterns: &[Pattern]) ->
 }
 
 /// Whether a scope includes sequences that belong to no column.
-pub async fn has_free_sequences(client: &Client, scope: &Scope) -> Result<bool> {
+pub(crate) async fn has_free_sequences(client: &Client, scope: &Scope) -> Result<bool> {
     let Scope::Raw(patterns) = scope else { return Ok(false) };
     Ok(!read::free_sequences(client, patterns).await?.is_empty())
 }

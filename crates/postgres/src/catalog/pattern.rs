@@ -46,12 +46,12 @@ impl Pattern {
     }
 
     /// Whether the pattern excludes the tables that it matches.
-    pub fn excludes(&self) -> bool {
+    pub(crate) fn excludes(&self) -> bool {
         self.excludes
     }
 
     /// Whether the pattern names a single table, without `*` and `?`.
-    pub fn is_exact(&self) -> bool {
+    pub(crate) fn is_exact(&self) -> bool {
         !self.name.schema.contains(['*', '?']) && !self.name.name.contains(['*', '?'])
     }
 }

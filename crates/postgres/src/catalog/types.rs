@@ -56,7 +56,7 @@ where t.oid = any($1)";
 
 /// A type, as the catalog describes it.
 #[derive(Clone, Debug, Default)]
-pub struct Type {
+pub(crate) struct Type {
     pub schema: String,
     pub name: String,
     /// `pg_type.typtype`.
@@ -82,11 +82,11 @@ pub struct Type {
 
 /// Types by their oid, including the types that they consist of.
 #[derive(Debug, Default)]
-pub struct Types(BTreeMap<u32, Type>);
+pub(crate) struct Types(BTreeMap<u32, Type>);
 
 impl Types {
     /// Reads the types `oids` and the types that they consist of.
-    pub async fn read(client: &Client, oids: impl IntoIterator<Item = u32>) -> Result<Self> {
+    pub(crate) async fn read(client: &Client, oids: impl IntoIterator<Item = u32>) -> Result<Self> {
         let mut types = BTreeMap::new();
         let mut unread: Vec<u32> = oids.into_iter().collect();
         for _ in 0..MAX_DEPTH {
@@ -110,7 +110,7 @@ impl Types {
 
     /// Returns the object id and the description of the type `oid`. If `oid` is a domain, returns its base type
     /// instead. The description is `None` if [`Types::read`] has not read the type.
-    pub fn base(&self, mut oid: u32) -> (u32, Option<&Type>) {
+    pub(crate) fn base(&self, mut oid: u32) -> (u32, Option<&Type>) {
         for _ in 0..MAX_DEPTH {
             match self.0.get(&oid) {
                 Some(domain) if domain.kind == 'd' => oid = domain.base,
@@ -122,7 +122,7 @@ impl Types {
 
     /// Whether another server can read the binary form of the type `oid`. The answer is no if the binary form holds
     /// object ids that can differ between servers.
-    pub fn is_portable(&self, oid: u32) -> bool {
+    pub(crate) fn is_portable(&self, oid: u32) -> bool {
         let (oid, Some(one)) = self.base(oid) else { return false };
         let part = |oid: u32| oid < FIRST_UNSTABLE_OID && self.is_portable(oid);
         match one.kind {
@@ -136,7 +136,7 @@ impl Types {
 
     /// Adds the type `oid` to `types`, after the types that it depends on. Skips built-in types. If driftless cannot
     /// create a type, adds a description of that type to `unsupported` instead.
-    pub fn add_needed(&self, oid: u32, types: &mut Vec<UserType>, unsupported: &mut Vec<String>) {
+    pub(crate) fn add_needed(&self, oid: u32, types: &mut Vec<UserType>, unsupported: &mut Vec<String>) {
         let Some(one) = self.0.get(&oid) else { return };
         if one.schema == "pg_catalog" || one.schema == "information_schema" {
             return;

@@ -19,7 +19,7 @@ use crate::conn::errors::{NO_PASSWORD, ServerError};
 use crate::conn::replication::{QueryError, ReplicationConn, protocol_violation};
 
 /// The credentials of a login.
-pub struct Credentials<'a> {
+pub(crate) struct Credentials<'a> {
     pub info: &'a ConnInfo,
     pub application_name: &'a str,
     /// Password or token, if there is one.
@@ -27,7 +27,7 @@ pub struct Credentials<'a> {
 }
 
 /// Sends the start-up message and logs in. Returns when the server is ready for a query.
-pub async fn start(
+pub(crate) async fn start(
     conn: &mut ReplicationConn,
     parameters: &[(&str, &str)],
     credentials: &Credentials<'_>,

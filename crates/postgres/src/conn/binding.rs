@@ -15,7 +15,7 @@ const RSA_PSS: &str = "1.2.840.113549.1.1.10";
 
 /// Returns the hash of `certificate`, which is in DER. `None` if RFC 5929 leaves it undefined or the certificate cannot
 /// be read.
-pub fn tls_server_end_point(certificate: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn tls_server_end_point(certificate: &[u8]) -> Option<Vec<u8>> {
     let parsed = Certificate::from_der(certificate).ok()?;
     let algorithm = &parsed.signature_algorithm;
     let oid = algorithm.oid.to_string();

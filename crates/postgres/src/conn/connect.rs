@@ -46,7 +46,7 @@ impl Endpoint {
     }
 
     /// Creates the endpoint for reading changes. Uses `change_feed_conn_string` if it is set, otherwise `conn_string`.
-    pub fn feed(options: &Options) -> Result<Self> {
+    pub(crate) fn feed(options: &Options) -> Result<Self> {
         Self::of(options, options.change_feed_conn_string.as_ref().unwrap_or(&options.conn_string))
     }
 

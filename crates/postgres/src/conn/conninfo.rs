@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::yaml::Secret;
-pub use tokio_postgres::config::{ChannelBinding, Host};
+pub(crate) use tokio_postgres::config::{ChannelBinding, Host};
 
 use crate::conn::keys::{self, Rule};
 use crate::conn::text::{self, Pairs};
@@ -55,7 +55,6 @@ impl std::fmt::Display for Target {
 
 /// How a connection is encrypted and the server verified: libpq's `sslmode`, weakest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(missing_docs, reason = "libpq's own names")]
 pub enum SslMode {
     Disable,
     Allow,
@@ -104,7 +103,6 @@ pub struct TlsOptions {
 
 /// Which kind of server to accept: libpq's `target_session_attrs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "libpq's own names")]
 pub enum TargetSession {
     Any,
     ReadWrite,
@@ -116,7 +114,6 @@ pub enum TargetSession {
 
 /// The TCP keepalive settings and timeout, which detect a dead peer. `None` means the default of module `dial`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "libpq's own names")]
 pub struct TcpOptions {
     pub keepalives: bool,
     pub idle: Option<Duration>,

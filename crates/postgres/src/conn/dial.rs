@@ -20,7 +20,7 @@ use crate::conn::tls::TlsSetup;
 
 /// Whether a connection attempt uses TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Encryption {
+pub(crate) enum Encryption {
     /// Do not ask for TLS.
     Clear,
     /// TLS if the server offers it, otherwise no encryption.
@@ -31,7 +31,7 @@ pub enum Encryption {
 
 /// Why an attempt to connect failed. This decides what is tried next.
 #[derive(Debug)]
-pub enum Failure {
+pub(crate) enum Failure {
     /// The server does not answer, or is not ready: try the next server.
     Unreachable(Error),
     /// The server refuses this encryption mode: try the other mode on the same server.
@@ -41,12 +41,12 @@ pub enum Failure {
 }
 
 /// Returns the failure for a server that cannot be reached.
-pub fn unreachable(target: &Target, why: impl std::fmt::Display) -> Failure {
+pub(crate) fn unreachable(target: &Target, why: impl std::fmt::Display) -> Failure {
     Failure::Unreachable(Error::transient(format!("cannot reach the PostgreSQL server at {target}: {why}")))
 }
 
 /// Returns the encryption modes to try for an `sslmode`, in order.
-pub fn encryption_modes(mode: SslMode, host: &Host) -> &'static [Encryption] {
+pub(crate) fn encryption_modes(mode: SslMode, host: &Host) -> &'static [Encryption] {
     match (host, mode) {
         // libpq never encrypts a Unix-domain socket.
         (Host::Unix(_), _) | (_, SslMode::Disable) => &[Encryption::Clear],
@@ -57,7 +57,7 @@ pub fn encryption_modes(mode: SslMode, host: &Host) -> &'static [Encryption] {
 }
 
 /// Looks up the IP addresses of a server. A Unix-domain socket has no address, so its list is `[None]`.
-pub async fn addresses(target: &Target) -> Result<Vec<Option<SocketAddr>>, Failure> {
+pub(crate) async fn addresses(target: &Target) -> Result<Vec<Option<SocketAddr>>, Failure> {
     if let Some(ip) = target.address {
         return Ok(vec![Some(SocketAddr::new(ip, target.port))]);
     }
@@ -67,7 +67,7 @@ pub async fn addresses(target: &Target) -> Result<Vec<Option<SocketAddr>>, Failu
 }
 
 /// Opens a stream to one of the [`addresses`] of `target`. `direct` starts TLS without asking the server first.
-pub async fn open(
+pub(crate) async fn open(
     target: &Target,
     address: Option<SocketAddr>,
     encryption: Encryption,

@@ -13,7 +13,7 @@ use postgres_protocol::message::backend::ErrorFields;
 use tokio_postgres::error::{DbError, Severity, SqlState};
 
 /// The SQLSTATE of a lock timeout.
-pub const LOCKED: &str = "55P03";
+pub(crate) const LOCKED: &str = "55P03";
 pub(super) const NO_PASSWORD: &str =
     "the server asks for a password; put it into PGPASSWORD, a passfile or the connection string";
 
@@ -32,7 +32,7 @@ pub struct ServerError {
 
 impl ServerError {
     /// Reads the fields of an error response. Stops at a broken field and keeps those before it.
-    pub fn from_fields(mut fields: ErrorFields<'_>) -> Self {
+    pub(crate) fn from_fields(mut fields: ErrorFields<'_>) -> Self {
         let mut this = Self::default();
         while let Ok(Some(field)) = fields.next() {
             let text = || String::from_utf8_lossy(field.value_bytes()).into_owned();
@@ -52,7 +52,7 @@ impl ServerError {
     }
 
     /// Takes a driver's error, and copies the fields that driftless may show.
-    pub fn from_driver(error: &DbError) -> Self {
+    pub(crate) fn from_driver(error: &DbError) -> Self {
         let about = [
             ("schema", error.schema()),
             ("table", error.table()),
@@ -199,7 +199,7 @@ pub fn translate_of_rows(error: &tokio_postgres::Error, attempt: impl std::fmt::
 }
 
 /// Translates an error of the socket: the connection is lost.
-pub fn lost(error: &io::Error, attempt: impl std::fmt::Display) -> Error {
+pub(crate) fn lost(error: &io::Error, attempt: impl std::fmt::Display) -> Error {
     Error::transient(format!("cannot {attempt}: the connection is lost: {error}"))
 }
 

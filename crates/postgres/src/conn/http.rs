@@ -21,7 +21,7 @@ use tokio::net::TcpStream;
 const ANSWER_MAX: usize = 256 << 10;
 
 /// An HTTP request. It may hold secrets, so driftless never shows or logs it.
-pub struct Request {
+pub(crate) struct Request {
     secure: bool,
     host: String,
     port: u16,
@@ -32,7 +32,7 @@ pub struct Request {
 
 impl Request {
     /// Creates a GET request for `url` (`http://host:port/path`), with `more` appended to the path.
-    pub fn get(url: &str, more: &str) -> Result<Self> {
+    pub(crate) fn get(url: &str, more: &str) -> Result<Self> {
         let broken = || Error::config("cannot fetch an access token: the token server has no valid HTTP or HTTPS URL");
         let (secure, rest) = match (url.strip_prefix("https://"), url.strip_prefix("http://")) {
             (Some(rest), _) => (true, rest),
@@ -54,7 +54,7 @@ impl Request {
 
     /// Creates a POST request with a form, for `url` with `more` appended to the path. The form may hold secrets, so
     /// the URL must be `https`.
-    pub fn post(url: &str, more: &str, form: String) -> Result<Self> {
+    pub(crate) fn post(url: &str, more: &str, form: String) -> Result<Self> {
         let request = Self::get(url, more)?;
         if !request.secure {
             return Err(Error::config(
@@ -65,26 +65,26 @@ impl Request {
     }
 
     /// Adds a header to the request.
-    pub fn with_header(mut self, name: &str, value: &str) -> Self {
+    pub(crate) fn with_header(mut self, name: &str, value: &str) -> Self {
         self.headers.push((name.into(), value.into()));
         self
     }
 
     #[cfg(test)]
-    pub fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         let (scheme, usual) = if self.secure { ("https", 443) } else { ("http", 80) };
         let port = if self.port == usual { String::new() } else { format!(":{}", self.port) };
         format!("{scheme}://{}{port}{}", self.host, self.path)
     }
 
     #[cfg(test)]
-    pub fn body(&self) -> &str {
+    pub(crate) fn body(&self) -> &str {
         self.body.as_deref().unwrap_or_default()
     }
 }
 
 /// Sends a request. Returns the status and the body of the answer.
-pub async fn send(request: &Request, attempt: &str) -> Result<(u16, Bytes)> {
+pub(crate) async fn send(request: &Request, attempt: &str) -> Result<(u16, Bytes)> {
     let unreachable = |error: std::io::Error| {
         Error::transient(format!("cannot {attempt}: {}:{} is unreachable: {error}", request.host, request.port))
     };

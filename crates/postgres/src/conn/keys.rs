@@ -3,7 +3,7 @@
 //! The keys are those of libpq (PostgreSQL 18, `PQconninfoOptions`) and of pgx and pgxpool 5 (`ParseConfig`).
 
 /// How driftless treats a key.
-pub enum Rule {
+pub(crate) enum Rule {
     /// driftless uses the key.
     Used,
     /// A session setting, such as `search_path`. driftless adds it to `options`. pgx accepts such keys, libpq does not.
@@ -19,7 +19,7 @@ pub enum Rule {
 }
 
 /// Keys, each with the environment variable that supplies its value if the connection string does not.
-pub const ENVIRONMENT: &[(&str, &str)] = &[
+pub(crate) const ENVIRONMENT: &[(&str, &str)] = &[
     ("host", "PGHOST"),
     ("hostaddr", "PGHOSTADDR"),
     ("port", "PGPORT"),
@@ -51,7 +51,7 @@ pub const ENVIRONMENT: &[(&str, &str)] = &[
 ];
 
 /// Returns how driftless treats `key`.
-pub fn rule(key: &str) -> Rule {
+pub(crate) fn rule(key: &str) -> Rule {
     match key {
         "host"
         | "hostaddr"

@@ -21,7 +21,7 @@ use crate::conn::stream::Stream;
 
 /// Whether a server accepts writes, for matching `target_session_attrs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Role {
+pub(crate) struct Role {
     /// Whether transactions are read-only by default.
     pub read_only: bool,
     /// Whether the server is a standby.
@@ -33,7 +33,7 @@ const ROLE: &str =
     "select pg_catalog.current_setting('transaction_read_only'), pg_catalog.pg_is_in_recovery()::pg_catalog.text";
 
 /// Turns an open stream into an authenticated connection.
-pub trait Login: Sync {
+pub(crate) trait Login: Sync {
     /// The type of the authenticated connection.
     type Conn: Send;
 
@@ -63,7 +63,7 @@ fn role_of(read_only: Option<&str>, standby: Option<&str>) -> Role {
 }
 
 /// Logs in through the driver. Returns the driver's client, and the [`Session::text_settings`] for this server.
-pub struct DriverLogin;
+pub(crate) struct DriverLogin;
 
 impl Login for DriverLogin {
     type Conn = (Client, String);
@@ -114,7 +114,7 @@ impl Login for DriverLogin {
 }
 
 /// Logs in without the driver, by speaking the wire protocol directly.
-pub struct WireLogin {
+pub(crate) struct WireLogin {
     /// Whether the connection must accept replication commands.
     pub replication: bool,
 }

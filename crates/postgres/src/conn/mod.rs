@@ -7,9 +7,9 @@
 mod auth;
 mod binding;
 mod connect;
-pub mod conninfo;
+pub(crate) mod conninfo;
 mod dial;
-pub mod errors;
+pub(crate) mod errors;
 mod http;
 mod keys;
 mod login;

@@ -14,7 +14,7 @@ const SIZE_MAX: u64 = 1 << 20;
 
 /// Returns the password from the first line of the file `path` that matches `connection`: host, port, database and
 /// user. `None` if the file does not exist or other users may read it. Reads a small file, so it blocks briefly.
-pub fn look_up(path: &Path, connection: [&str; 4]) -> Option<Secret> {
+pub(crate) fn look_up(path: &Path, connection: [&str; 4]) -> Option<Secret> {
     let meta = std::fs::metadata(path).ok()?;
     let refusal = if !meta.is_file() {
         Some("it is not a plain file")

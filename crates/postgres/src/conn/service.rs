@@ -10,7 +10,7 @@ use driftless_core::error::Result;
 use crate::conn::text::{Pairs, wrong};
 
 /// Returns the connection parameters of the service `name` in `pg_service.conf`. Reads files, so it blocks briefly.
-pub fn section(name: &str, env: &dyn Fn(&str) -> Option<String>) -> Result<Pairs> {
+pub(crate) fn section(name: &str, env: &dyn Fn(&str) -> Option<String>) -> Result<Pairs> {
     let own = env("PGSERVICEFILE")
         .map(PathBuf::from)
         .or_else(|| env("HOME").map(|home| PathBuf::from(home).join(".pg_service.conf")));

@@ -55,7 +55,7 @@ impl Session {
     ///
     /// A database with encoding SQL_ASCII can hold bytes that are not valid UTF-8, so its sessions get and send bytes
     /// unchanged. JIT is off: for queries over many tables, compiling takes longer than running them.
-    pub fn text_settings<'a>(parameter: impl Fn(&str) -> Option<&'a str>) -> String {
+    pub(crate) fn text_settings<'a>(parameter: impl Fn(&str) -> Option<&'a str>) -> String {
         let version = version_num(parameter("server_version").unwrap_or_default());
         let mut sql = String::from(
             "set datestyle = 'ISO, YMD'; set intervalstyle = 'postgres'; set timezone = 'UTC'; \

@@ -59,7 +59,7 @@ impl<T: Send + 'static> Spare<T> {
 
 impl<T> Borrowed<T> {
     /// Offers the session for reuse. The caller must have ended all its queries and transactions.
-    pub fn give_back(self) {
+    pub(crate) fn give_back(self) {
         if let Some(slot) = self.slot.upgrade() {
             slot.lock().replace(self.session);
         }

@@ -25,12 +25,12 @@ pub struct Tls {
 }
 
 impl Stream {
-    pub fn is_encrypted(&self) -> bool {
+    pub(crate) fn is_encrypted(&self) -> bool {
         matches!(self, Self::Tls(_))
     }
 
     /// Returns [`Tls::end_point`], which SCRAM-SHA-256-PLUS needs. `None` without TLS.
-    pub fn end_point(&self) -> Option<&[u8]> {
+    pub(crate) fn end_point(&self) -> Option<&[u8]> {
         match self {
             Self::Tls(tls) => tls.end_point.as_deref(),
             Self::Tcp(_) | Self::Unix(_) => None,

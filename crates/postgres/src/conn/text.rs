@@ -32,7 +32,7 @@ pub fn read(text: &str) -> Result<Pairs> {
 
 /// Returns the connection string as `key='value'` pairs, with the word PASSWORD in place of each password. Returns an
 /// empty string if `text` cannot be parsed.
-pub fn without_passwords(text: &str) -> String {
+pub(crate) fn without_passwords(text: &str) -> String {
     let pair = |(key, value): (String, String)| {
         let value = if key.ends_with("password") { "PASSWORD" } else { value.as_str() };
         format!("{key}='{}'", value.replace('\\', r"\\").replace('\'', r"\'"))
@@ -41,7 +41,7 @@ pub fn without_passwords(text: &str) -> String {
 }
 
 /// Returns the connection string as a URL without any password; `None` if it cannot be read.
-pub fn url_without_passwords(text: &str) -> Option<String> {
+pub(crate) fn url_without_passwords(text: &str) -> Option<String> {
     let mut keys: BTreeMap<String, String> = read(text).ok()?.into_iter().collect();
     keys.retain(|key, _| !key.ends_with("password"));
     let user = keys.remove("user").map(|user| encode(&user) + "@").unwrap_or_default();

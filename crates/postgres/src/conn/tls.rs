@@ -26,7 +26,7 @@ const ALPN: &[u8] = b"postgresql";
 
 /// The TLS configuration of a connection. driftless reads the certificate files each time it connects, so a renewed
 /// certificate takes effect without a restart.
-pub struct TlsSetup {
+pub(crate) struct TlsSetup {
     config: Arc<ClientConfig>,
     is_mode_explicit: bool,
 }
@@ -34,7 +34,7 @@ pub struct TlsSetup {
 impl TlsSetup {
     /// Reads root certificates, revocation lists and the client certificate. These are small local files, so it blocks
     /// briefly.
-    pub fn load(options: &TlsOptions) -> Result<Self> {
+    pub(crate) fn load(options: &TlsOptions) -> Result<Self> {
         let provider = Arc::new(aws_lc_rs::default_provider());
         let versions: &[_] = match (options.only_tls12, options.only_tls13) {
             (true, _) => &[&rustls::version::TLS12],
@@ -58,7 +58,7 @@ impl TlsSetup {
     }
 
     /// Returns the error text for a server without TLS.
-    pub fn no_tls_reason(&self) -> &'static str {
+    pub(crate) fn no_tls_reason(&self) -> &'static str {
         if self.is_mode_explicit {
             "the server has no TLS (ssl = off), but sslmode requires it"
         } else {
@@ -68,7 +68,7 @@ impl TlsSetup {
     }
 
     /// Does the TLS handshake with the server `host` over `stream`.
-    pub async fn handshake(&self, stream: TcpStream, host: &str) -> Result<Tls> {
+    pub(crate) async fn handshake(&self, stream: TcpStream, host: &str) -> Result<Tls> {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| {
             Error::config(format!("cannot connect to PostgreSQL at {host}: this is not a valid TLS server name"))
         })?;
@@ -80,7 +80,7 @@ impl TlsSetup {
     }
 
     /// Whether the server chose PostgreSQL's protocol in the handshake (ALPN), as `sslnegotiation=direct` requires.
-    pub fn agreed_on_protocol(tls: &Tls) -> bool {
+    pub(crate) fn agreed_on_protocol(tls: &Tls) -> bool {
         tls.stream.get_ref().1.alpn_protocol() == Some(ALPN)
     }
 }

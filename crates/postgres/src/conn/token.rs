@@ -27,7 +27,7 @@ struct Answer {
 }
 
 /// Fetches a new access token from the cloud that `mode` names.
-pub async fn fetch(mode: AuthMode, env: Env<'_>) -> Result<Secret> {
+pub(crate) async fn fetch(mode: AuthMode, env: Env<'_>) -> Result<Secret> {
     let env = |name: &str| env(name).filter(|value| !value.is_empty());
     let (attempt, request) = match mode {
         AuthMode::Azure => (AZURE_ATTEMPT, azure(&env, &|path| std::fs::read_to_string(path).ok())?),

@@ -30,7 +30,7 @@ use crate::{audit, ddl};
 ///
 /// # Errors
 /// Connection errors.
-pub async fn lost(destination: &Destination, tables: &[Arc<Table>]) -> Result<Vec<String>> {
+pub(crate) async fn lost(destination: &Destination, tables: &[Arc<Table>]) -> Result<Vec<String>> {
     let mut lost = Vec::new();
     // In the Teleport layout, the claim reports a lost table.
     if destination.layout == Layout::Cluster || tables.is_empty() {
@@ -50,7 +50,7 @@ pub async fn lost(destination: &Destination, tables: &[Arc<Table>]) -> Result<Ve
 }
 
 /// Creates the tables that must exist before the first change: see [`driftless_core::sink::Sink::prepare`].
-pub async fn prepare(destination: &Destination, tables: &[Arc<Table>], load: bool) -> Result<()> {
+pub(crate) async fn prepare(destination: &Destination, tables: &[Arc<Table>], load: bool) -> Result<()> {
     // In the Teleport layout, the claim has created the tables.
     if destination.layout == Layout::Cluster {
         return Ok(());
@@ -163,7 +163,7 @@ fn needs_total_order(shape: &Shape) -> Option<Finding> {
 ///
 /// # Errors
 /// Connection errors.
-pub async fn refusals(
+pub(crate) async fn refusals(
     session: &Session,
     destination: &Destination,
     tables: &[Arc<Table>],
@@ -317,7 +317,7 @@ async fn is_settled(session: &Session, shape: &Shape) -> Result<bool> {
 }
 
 /// Builds the keys and indexes that [`prepare`] left for later: see [`driftless_core::sink::Sink::settle`].
-pub async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> Result<()> {
+pub(crate) async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> Result<()> {
     if destination.layout == Layout::Cluster {
         return Ok(());
     }

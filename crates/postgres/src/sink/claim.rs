@@ -37,7 +37,7 @@ pub(super) const BEGIN: &str =
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Claims one lane of a pipeline: see [`driftless_core::sink::Sink::claim`].
-pub async fn claim(destination: &Arc<Destination>, claim: &Claim) -> Result<(LaneRecord, PgLane)> {
+pub(crate) async fn claim(destination: &Arc<Destination>, claim: &Claim) -> Result<(LaneRecord, PgLane)> {
     let session = Session::open(destination).await?;
     let Takeover { lane: record, record: PipelineRecord { foreign, .. }, .. } =
         raise_epoch(&session, destination.layout, claim).await?;
@@ -99,7 +99,7 @@ async fn create_tables(session: &Session, layout: Layout) -> Result<()> {
 ///
 /// # Errors
 /// Those of [`Takeover::of`]. Config, if the pipeline is new, and another one writes to the same table `kv`.
-pub async fn decide(
+pub(crate) async fn decide(
     session: &Session,
     layout: Layout,
     claim: &Claim,
@@ -197,7 +197,7 @@ async fn record_claim(client: &Client, claim: &Claim, takeover: &Takeover) -> Re
 }
 
 /// Replaces the control record: see [`driftless_core::control::ControlStore::swap`].
-pub async fn swap_control(destination: &Destination, seen: Option<&str>, new: &str) -> Result<bool> {
+pub(crate) async fn swap_control(destination: &Destination, seen: Option<&str>, new: &str) -> Result<bool> {
     let session = Session::open(destination).await?;
     let (client, broken) = (&session.client, |error| translate(&error, "write the control record"));
     client.batch_execute(BEGIN).await.map_err(broken)?;

@@ -28,7 +28,7 @@ const ADVICE: &str = "create what is missing in the destination, or load the sou
 ///
 /// # Errors
 /// Any transient error. Also any error of a helper statement, such as `begin` or `rollback`.
-pub async fn dry_run(session: &Session, tables: &[Arc<Shape>]) -> Result<Vec<Finding>> {
+pub(crate) async fn dry_run(session: &Session, tables: &[Arc<Shape>]) -> Result<Vec<Finding>> {
     let mut refused = Vec::new();
     for tables in tables.chunks(TABLES_PER_TRANSACTION) {
         run(session, "begin", "begin a dry run of creating tables").await?;

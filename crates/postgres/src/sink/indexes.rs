@@ -23,7 +23,7 @@ const INDEXES: &str = "\
 ///
 /// # Errors
 /// Connection errors.
-pub async fn differences(session: &Session, target: &Target, shape: &Shape) -> Result<Vec<Finding>> {
+pub(crate) async fn differences(session: &Session, target: &Target, shape: &Shape) -> Result<Vec<Finding>> {
     let found = session.client.query(INDEXES, &[&target.oid]).await;
     let found = found.map_err(|error| translate(&error, format!("look up the indexes of table {:?}", target.name)))?;
     let found = found.iter().map(|row| Ok((get(row, 0)?, get(row, 1)?, get(row, 2)?)));

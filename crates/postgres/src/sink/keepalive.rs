@@ -33,11 +33,17 @@ pub(super) const DELETE_OLDER: &str = "\
 /// The database session that sends keepalives. The first keepalive opens it. If a keepalive fails or is cancelled, the
 /// next keepalive opens a new session.
 #[derive(Default)]
-pub struct Keepalives(Mutex<Option<Client>>);
+pub(crate) struct Keepalives(Mutex<Option<Client>>);
 
 impl Keepalives {
     /// Sends a keepalive for a lane: see [`driftless_core::sink::Sink::keepalive`].
-    pub async fn send(&self, destination: &Destination, pipeline: &PipelineId, lane: u16, epoch: u64) -> Result<()> {
+    pub(crate) async fn send(
+        &self,
+        destination: &Destination,
+        pipeline: &PipelineId,
+        lane: u16,
+        epoch: u64,
+    ) -> Result<()> {
         let broken = |error| translate(&error, format!("send a keepalive for lane {lane} of pipeline {pipeline}"));
         let mut held = self.0.lock().await;
         // The client goes back into `held` only after the server has answered. So a cancelled keepalive closes its

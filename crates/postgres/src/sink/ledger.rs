@@ -53,7 +53,7 @@ async fn present(client: &Client) -> Result<(bool, bool)> {
 ///
 /// # Errors
 /// Connection errors.
-pub async fn is_complete(client: &Client) -> Result<bool> {
+pub(crate) async fn is_complete(client: &Client) -> Result<bool> {
     Ok(present(client).await? == (true, true))
 }
 
@@ -72,7 +72,7 @@ const FEEDER: &str = "\
 ///
 /// # Errors
 /// Connection errors.
-pub async fn feeder(client: &Client, prefix: &str) -> Result<Option<String>> {
+pub(crate) async fn feeder(client: &Client, prefix: &str) -> Result<Option<String>> {
     match client.query_opt(FEEDER, &[&prefix]).await {
         Ok(row) => row.map(|row| get(&row, 0)).transpose(),
         Err(error) if error.code().is_some() => Ok(None),
@@ -135,7 +135,7 @@ pub async fn read(client: &Client, pipeline: &PipelineId) -> Result<Option<Pipel
 }
 
 /// Deletes the records of all lanes of a pipeline, in the caller's transaction.
-pub async fn delete_lanes(client: &Client, pipeline: &str) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn delete_lanes(client: &Client, pipeline: &str) -> Result<(), tokio_postgres::Error> {
     // The lanes come first: a commit locks its lane before its positions.
     for table in ["lane", "position", "beat"] {
         client.execute(&format!("delete from driftless.{table} where pipeline = $1"), &[&pipeline]).await?;
@@ -144,7 +144,7 @@ pub async fn delete_lanes(client: &Client, pipeline: &str) -> Result<(), tokio_p
 }
 
 /// Reads the control record: see [`driftless_core::control::ControlStore::load`].
-pub async fn load_control(client: &Client) -> Result<Option<String>> {
+pub(crate) async fn load_control(client: &Client) -> Result<Option<String>> {
     let broken = |error| translate(&error, "read the control record");
     // A query of a missing table would put an error into the server's log every few seconds.
     let exists = "select where to_regclass('driftless.control') is not null";

@@ -29,7 +29,7 @@ const TAKEN: &str = "\
 ///
 /// # Errors
 /// Connection errors.
-pub async fn free(session: &Session, shape: Arc<Shape>) -> Result<Arc<Shape>> {
+pub(crate) async fn free(session: &Session, shape: Arc<Shape>) -> Result<Arc<Shape>> {
     let constraints = shape.constraints.iter().filter(|constraint| constraint.kind != 'c').map(|one| &*one.name);
     let names: Vec<&str> = constraints.chain(shape.indexes.iter().map(|index| &*index.name)).collect();
     let table = ddl::qualified(&shape.schema, &shape.name);

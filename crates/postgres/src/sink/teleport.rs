@@ -27,7 +27,7 @@ const REPLACED: &str = "insert into driftless.position (pipeline, lane, partitio
 /// # Errors
 /// Config if an existing object has the name of one of these tables but is something else, or if Teleport's schema is
 /// newer than driftless knows.
-pub async fn create_tables(session: &Session) -> Result<()> {
+pub(crate) async fn create_tables(session: &Session) -> Result<()> {
     let schema = &session.schema;
     if is_complete(session).await? {
         return Ok(());
@@ -54,7 +54,7 @@ pub async fn create_tables(session: &Session) -> Result<()> {
 ///
 /// # Errors
 /// As [`create_tables`].
-pub async fn is_complete(session: &Session) -> Result<bool> {
+pub(crate) async fn is_complete(session: &Session) -> Result<bool> {
     let schema = &session.schema;
     if schema.is_empty() {
         return Err(Error::config(

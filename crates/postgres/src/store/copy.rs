@@ -16,7 +16,7 @@ use super::super::conn::translate;
 const SIGNATURE: &[u8; 11] = b"PGCOPY\n\xff\r\n\0";
 
 /// The rows of a COPY, one after the other.
-pub struct Rows {
+pub(crate) struct Rows {
     stream: Pin<Box<CopyOutStream>>,
     /// Received bytes that were not read yet. They begin with a row.
     chunk: Bytes,
@@ -26,12 +26,12 @@ pub struct Rows {
 }
 
 impl Rows {
-    pub fn new(stream: CopyOutStream) -> Self {
+    pub(crate) fn new(stream: CopyOutStream) -> Self {
         Self { stream: Box::pin(stream), chunk: Bytes::new(), parser: Parser::default(), last_len: 0 }
     }
 
     /// Waits for the next row and passes its fields to `see`. Returns what `see` returns, or `None` after the last row.
-    pub async fn next<T>(&mut self, see: impl FnOnce(Fields<'_>) -> Result<T>) -> Result<Option<T>> {
+    pub(crate) async fn next<T>(&mut self, see: impl FnOnce(Fields<'_>) -> Result<T>) -> Result<Option<T>> {
         loop {
             match self.parser.parse(&self.chunk)? {
                 Step::Row(len) => {
@@ -57,7 +57,7 @@ impl Rows {
     }
 
     /// Skips the remaining rows, but stops after about `bytes` bytes. Returns whether the end was reached.
-    pub async fn skip_rest(&mut self, bytes: usize) -> Result<bool> {
+    pub(crate) async fn skip_rest(&mut self, bytes: usize) -> Result<bool> {
         let mut skipped = 0;
         while skipped < bytes {
             match self.next(|_| Ok(())).await? {
@@ -70,14 +70,14 @@ impl Rows {
 }
 
 #[derive(Clone, Copy)]
-pub struct Fields<'a> {
+pub(crate) struct Fields<'a> {
     bytes: &'a [u8],
     spans: &'a [Option<(usize, usize)>],
 }
 
 impl<'a> Fields<'a> {
     /// Returns the bytes of field `index`; `None` if the field is null or does not exist.
-    pub fn get(&self, index: usize) -> Option<&'a [u8]> {
+    pub(crate) fn get(&self, index: usize) -> Option<&'a [u8]> {
         let (start, len) = self.spans.get(index).copied().flatten()?;
         self.bytes.get(start..start + len)
     }

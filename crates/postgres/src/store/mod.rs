@@ -119,7 +119,7 @@ impl PgStore {
     ///
     /// # Errors
     /// Corrupt, for a table whose shape cannot be read.
-    pub fn copy_of(endpoint: &Endpoint, tables: &[Arc<Table>]) -> Result<Self> {
+    pub(crate) fn copy_of(endpoint: &Endpoint, tables: &[Arc<Table>]) -> Result<Self> {
         let tables = tables.iter().filter(|table| !table.is_pseudo());
         let shapes = tables.map(|table| Shape::decode(&table.shape)).collect::<Result<_>>()?;
         Ok(Self::new(endpoint, View::Copy(shapes)))

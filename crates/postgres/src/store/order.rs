@@ -45,7 +45,7 @@ struct Part {
 
 /// The order in which a table is scanned.
 #[derive(Clone, Debug)]
-pub struct Order {
+pub(crate) struct Order {
     parts: Vec<Part>,
 }
 
@@ -79,7 +79,7 @@ fn form(column: &Column) -> Form {
 }
 
 impl Order {
-    pub fn of(shape: &Shape) -> Result<Self> {
+    pub(crate) fn of(shape: &Shape) -> Result<Self> {
         let part = |&index: &usize| {
             let missing = || Error::bug("cannot scan a table: its key names a missing column");
             let column = shape.columns.get(index).ok_or_else(missing)?;
@@ -97,19 +97,19 @@ impl Order {
     }
 
     /// Whether an index can deliver rows in this order. Otherwise the server sorts.
-    pub fn is_indexed(&self) -> bool {
+    pub(crate) fn is_indexed(&self) -> bool {
         self.parts.iter().all(|part| part.form != Form::AsText)
     }
 
     /// Returns the SQL expressions for `order by`, separated by commas. A query can also select these expressions, to
     /// get the values from which [`Order::cursor_of_all`] builds a cursor.
-    pub fn by(&self) -> String {
+    pub(crate) fn by(&self) -> String {
         let expressions: Vec<_> = self.parts.iter().map(|part| part.expression.as_str()).collect();
         expressions.join(", ")
     }
 
     /// Returns the extra expressions that a scan needs for the cursor. The scan selects them after the body's columns.
-    pub fn extras(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn extras(&self) -> impl Iterator<Item = &str> {
         self.parts.iter().filter(|part| part.extra).map(|part| part.expression.as_str())
     }
 
@@ -117,7 +117,7 @@ impl Order {
     ///
     /// # Errors
     /// Corrupt if the cursor does not belong to this table.
-    pub fn compare(&self, operator: &str, cursor: &[u8]) -> Result<String> {
+    pub(crate) fn compare(&self, operator: &str, cursor: &[u8]) -> Result<String> {
         Ok(format!("({}) {operator} ({})", self.by(), self.literals(cursor)?.join(", ")))
     }
 
@@ -126,7 +126,7 @@ impl Order {
     ///
     /// # Errors
     /// Corrupt if a column of the key is null, missing, or of the wrong length.
-    pub fn cursor<'f>(
+    pub(crate) fn cursor<'f>(
         &self,
         columns: usize,
         field: impl Fn(usize) -> Option<&'f [u8]>,
@@ -140,7 +140,7 @@ impl Order {
     ///
     /// # Errors
     /// As [`Order::cursor`].
-    pub fn cursor_of_all<'f>(&self, field: impl Fn(usize) -> Option<&'f [u8]>, out: &mut Vec<u8>) -> Result<()> {
+    pub(crate) fn cursor_of_all<'f>(&self, field: impl Fn(usize) -> Option<&'f [u8]>, out: &mut Vec<u8>) -> Result<()> {
         let mut index = 0..;
         self.write(out, |_| index.next().and_then(&field))
     }

@@ -25,7 +25,7 @@ const PAGE: usize = 50_000;
 
 /// Says how to read one table: with which statements, and in which order.
 #[derive(Debug)]
-pub struct Plan {
+pub(crate) struct Plan {
     pub table: Arc<Table>,
     pub shape: Shape,
     pub order: Order,
@@ -40,7 +40,7 @@ pub struct Plan {
 
 /// A row's key and body, in buffers that are reused from row to row.
 #[derive(Debug, Default)]
-pub struct Scratch {
+pub(crate) struct Scratch {
     pub key: Vec<u8>,
     pub body: Vec<u8>,
     cursor: Vec<u8>,
@@ -48,13 +48,13 @@ pub struct Scratch {
 
 /// A row's key, and its cursor in a scan.
 #[derive(Debug, Default)]
-pub struct KeyCursor {
+pub(crate) struct KeyCursor {
     pub key: Vec<u8>,
     pub cursor: Vec<u8>,
 }
 
 impl Plan {
-    pub fn new(shape: Shape) -> Result<Self> {
+    pub(crate) fn new(shape: Shape) -> Result<Self> {
         if shape.key.is_empty() {
             return Err(Error::config(format!("cannot read table {:?}: it has no usable key", shape.full_name())));
         }
@@ -73,7 +73,7 @@ impl Plan {
     }
 
     /// Returns how many rows to request for a page of about `bytes` bytes.
-    pub fn page_rows(&self, bytes: usize) -> usize {
+    pub(crate) fn page_rows(&self, bytes: usize) -> usize {
         // ORDERING: Relaxed, because a stale estimate only makes a page somewhat larger or smaller.
         match self.row_bytes.load(Ordering::Relaxed) {
             0 => FIRST_PAGE,
@@ -82,7 +82,7 @@ impl Plan {
     }
 
     /// Records the length of a page, for [`Plan::page_rows`].
-    pub fn record_page(&self, rows: usize, bytes: usize) {
+    pub(crate) fn record_page(&self, rows: usize, bytes: usize) {
         if let Some(row) = bytes.checked_div(rows) {
             // ORDERING: Relaxed for both. The estimate may lose one of two values that arrive at the same time.
             let known = self.row_bytes.load(Ordering::Relaxed);
@@ -93,7 +93,7 @@ impl Plan {
 
     /// Whether this plan reads every column of `table`, whose definition may come from another store. If not, the
     /// caller reloads the plan. To prevent repeated reloads, a second call in a row with the same `table` returns true.
-    pub fn serves(&self, table: &Arc<Table>) -> Result<bool> {
+    pub(crate) fn serves(&self, table: &Arc<Table>) -> Result<bool> {
         if Arc::ptr_eq(table, &self.table) {
             return Ok(true);
         }
@@ -112,7 +112,7 @@ impl Plan {
 
     /// Returns the statement that reads the rows within `bounds` in scan order. It begins after the cursor `after`, and
     /// reads at most `rows` rows.
-    pub fn scan(&self, bounds: &Bounds, after: Option<&[u8]>, rows: Option<usize>) -> Result<String> {
+    pub(crate) fn scan(&self, bounds: &Bounds, after: Option<&[u8]>, rows: Option<usize>) -> Result<String> {
         let condition = self.within(bounds, after)?;
         let mut list = self.columns.clone();
         for extra in self.order.extras() {
@@ -129,7 +129,7 @@ impl Plan {
 
     /// Returns the statement that reads the keys within `bounds` after the cursor `after`, in order.
     /// [`Plan::key_cursor`] decodes its rows.
-    pub fn keys(&self, bounds: &Bounds, after: &[u8]) -> Result<String> {
+    pub(crate) fn keys(&self, bounds: &Bounds, after: &[u8]) -> Result<String> {
         let columns: Vec<_> = self.key_columns().map(select).collect();
         Ok(format!(
             "select {by}, {} from {} where {} order by {by}",
@@ -156,7 +156,7 @@ impl Plan {
     }
 
     /// Returns the statement that reads the cursors of about `percent` of the rows, in order.
-    pub fn sample(&self, percent: f64) -> String {
+    pub(crate) fn sample(&self, percent: f64) -> String {
         format!(
             "copy (select {by} from {} tablesample system ({percent:.6}) order by {by}) to stdout (format binary)",
             self.from,
@@ -170,7 +170,7 @@ impl Plan {
     /// With `in_order`, rows come in the order of the given keys. An extra last column holds the number of the row's
     /// key, counted from 1. The server sorts first, and only then reads each row's large values. So a caller that stops
     /// early spares the server the large values of the remaining rows.
-    pub fn get(&self, in_order: bool) -> (String, Vec<Type>) {
+    pub(crate) fn get(&self, in_order: bool) -> (String, Vec<Type>) {
         let (mut parameters, mut names, mut conditions, mut types) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for (index, column) in self.key_columns().enumerate() {
             let cast = if column.binary { String::new() } else { format!("::{}", column.type_name) };
@@ -200,7 +200,7 @@ impl Plan {
     }
 
     /// Encodes `keys` as the array parameters of [`Plan::get`].
-    pub fn key_arrays(&self, keys: &[&[u8]]) -> Result<Vec<Parameter>> {
+    pub(crate) fn key_arrays(&self, keys: &[&[u8]]) -> Result<Vec<Parameter>> {
         i32::try_from(keys.len()).map_err(|_| Error::bug("cannot get rows: a request has over two billion keys"))?;
         let buffers = BufferPool::default();
         let mut arrays: Vec<Array> = self.key_columns().map(|_| Array::new(&buffers)).collect();
@@ -218,7 +218,13 @@ impl Plan {
     }
 
     /// Appends a row of a scan to `batch`.
-    pub fn push_scanned(&self, fields: Fields<'_>, batch: &mut Batch, table: u16, scratch: &mut Scratch) -> Result<()> {
+    pub(crate) fn push_scanned(
+        &self,
+        fields: Fields<'_>,
+        batch: &mut Batch,
+        table: u16,
+        scratch: &mut Scratch,
+    ) -> Result<()> {
         self.encode(|index| fields.get(index), scratch)?;
         if self.shape.flat_key {
             batch.push(Op::Put, false, table, &scratch.key, &scratch.body, 0);
@@ -232,7 +238,7 @@ impl Plan {
     }
 
     /// Returns the key and the cursor of a row that [`Plan::keys`] selected.
-    pub fn key_cursor<'f>(&self, field: impl Fn(usize) -> Option<&'f [u8]>) -> Result<KeyCursor> {
+    pub(crate) fn key_cursor<'f>(&self, field: impl Fn(usize) -> Option<&'f [u8]>) -> Result<KeyCursor> {
         let mut entry = KeyCursor::default();
         self.order.cursor_of_all(&field, &mut entry.cursor)?;
         let count = self.shape.key.len();
@@ -244,7 +250,7 @@ impl Plan {
     }
 
     /// Encodes key and body of a row into `scratch`. `field` returns the row's fields.
-    pub fn encode<'f>(&self, field: impl Fn(usize) -> Option<&'f [u8]>, scratch: &mut Scratch) -> Result<()> {
+    pub(crate) fn encode<'f>(&self, field: impl Fn(usize) -> Option<&'f [u8]>, scratch: &mut Scratch) -> Result<()> {
         scratch.body.clear();
         rowcodec::begin(&mut scratch.body, self.shape.columns.len());
         for (index, column) in self.shape.columns.iter().enumerate() {
@@ -261,7 +267,7 @@ impl Plan {
 }
 
 /// Returns the raw bytes of column `column`; `None` if the value is null.
-pub fn field(row: &Row, column: usize) -> Option<&[u8]> {
+pub(crate) fn field(row: &Row, column: usize) -> Option<&[u8]> {
     row.try_get::<_, Option<RawValue<'_>>>(column).ok().flatten().map(|value| value.0)
 }
 

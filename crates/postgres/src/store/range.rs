@@ -12,7 +12,7 @@ const TELEPORT: &str = "kv";
 
 /// The bounds of a range within its table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Bounds {
+pub(crate) struct Bounds {
     /// The range begins after this cursor.
     pub from: Option<Vec<u8>>,
     /// The range ends with this cursor.
@@ -21,7 +21,7 @@ pub struct Bounds {
 
 impl Bounds {
     /// Returns the name of this range of `table`.
-    pub fn name(&self, table: &str) -> String {
+    pub(crate) fn name(&self, table: &str) -> String {
         let table = if table.is_empty() { TELEPORT } else { table };
         let (from, to) = (self.from.as_deref().unwrap_or_default(), self.to.as_deref().unwrap_or_default());
         format!("{table}/{}", store::between(from, to))
@@ -31,7 +31,7 @@ impl Bounds {
     ///
     /// # Errors
     /// Corrupt if driftless did not make the name.
-    pub fn parse(name: &str, teleport: bool) -> Result<(&str, Self)> {
+    pub(crate) fn parse(name: &str, teleport: bool) -> Result<(&str, Self)> {
         // The error does not repeat the name, because its bounds are keys.
         let broken = || Error::corrupt("cannot resume a scan: the checkpoint has an invalid range name");
         let (table, bounds) = name.rsplit_once('/').ok_or_else(broken)?;
@@ -46,7 +46,7 @@ impl Bounds {
     }
 
     /// Cuts a table into about `count` ranges, at some of the sorted `cursors`.
-    pub fn cut(cursors: &[Vec<u8>], count: usize) -> Vec<Self> {
+    pub(crate) fn cut(cursors: &[Vec<u8>], count: usize) -> Vec<Self> {
         let mut bounds = vec![Self::default()];
         for piece in 1..count {
             let Some(cursor) = cursors.get(cursors.len() * piece / count).filter(|cursor| !cursor.is_empty()) else {

@@ -10,10 +10,10 @@ use driftless_core::model::Position;
 use parking_lot::Mutex;
 
 /// LIMIT: readers that are kept, each with its own session. The engine reads eight ranges at a time.
-pub const MAX_READERS: usize = 8;
+pub(crate) const MAX_READERS: usize = 8;
 
 /// The kept readers; the most recently used is last.
-pub struct ReaderCache<T>(Mutex<VecDeque<Open<T>>>);
+pub(crate) struct ReaderCache<T>(Mutex<VecDeque<Open<T>>>);
 
 struct Open<T> {
     range: String,
@@ -23,12 +23,12 @@ struct Open<T> {
 }
 
 impl<T> ReaderCache<T> {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(Mutex::new(VecDeque::new()))
     }
 
     /// Takes the reader of `range`, if the last row that it has read is at `after`.
-    pub fn take(&self, range: &str, after: &Position) -> Option<T> {
+    pub(crate) fn take(&self, range: &str, after: &Position) -> Option<T> {
         let mut all = self.0.lock();
         let index = all.iter().position(|open| open.range == range)?;
         let open = all.remove(index)?;
@@ -37,7 +37,7 @@ impl<T> ReaderCache<T> {
     }
 
     /// Keeps a reader for the next page of its range. `at` is the position of the last row that it has read.
-    pub fn keep(&self, range: &str, at: Position, reader: T) {
+    pub(crate) fn keep(&self, range: &str, at: Position, reader: T) {
         let mut all = self.0.lock();
         if all.len() == MAX_READERS {
             all.pop_front();
@@ -46,7 +46,7 @@ impl<T> ReaderCache<T> {
     }
 
     /// Drops the reader of a range, because another scan of it begins.
-    pub fn end(&self, range: &str) {
+    pub(crate) fn end(&self, range: &str) {
         drop(self.take(range, &Position::Start));
     }
 }

@@ -32,7 +32,7 @@ const IDLE: &str = "10min";
 const ROWS: usize = 4096;
 
 /// The keys of a range that a scan has yet to read, sorted by the server.
-pub struct Run {
+pub(crate) struct Run {
     /// The session that has the SQL cursor.
     lease: Lease,
     /// Fetched keys that no page has used yet.

@@ -15,7 +15,7 @@ use super::super::conn::{Endpoint, Session, translate};
 
 /// A pool of read-only sessions that all have the same view of the data.
 #[derive(Clone)]
-pub struct Sessions(Arc<Inner>);
+pub(crate) struct Sessions(Arc<Inner>);
 
 struct Inner {
     endpoint: Endpoint,
@@ -32,7 +32,7 @@ struct Member {
 }
 
 /// A session in use. When dropped, it returns to the pool, unless an answer is still being read.
-pub struct Lease {
+pub(crate) struct Lease {
     member: Option<Member>,
     sessions: Sessions,
     busy: bool,
@@ -41,22 +41,22 @@ pub struct Lease {
 
 impl Sessions {
     /// Creates a pool of at most `count` sessions.
-    pub fn new(endpoint: &Endpoint, count: usize, snapshot: Option<String>) -> Self {
+    pub(crate) fn new(endpoint: &Endpoint, count: usize, snapshot: Option<String>) -> Self {
         let permits = Arc::new(Semaphore::new(count));
         Self(Arc::new(Inner { endpoint: endpoint.clone(), snapshot, idle: Mutex::default(), permits }))
     }
 
-    pub fn endpoint(&self) -> &Endpoint {
+    pub(crate) fn endpoint(&self) -> &Endpoint {
         &self.0.endpoint
     }
 
     /// Whether all sessions read in one exported snapshot.
-    pub fn is_frozen(&self) -> bool {
+    pub(crate) fn is_frozen(&self) -> bool {
         self.0.snapshot.is_some()
     }
 
     /// Takes a session from the pool. Waits until one is free.
-    pub async fn take(&self) -> Result<Lease> {
+    pub(crate) async fn take(&self) -> Result<Lease> {
         let permit = Arc::clone(&self.0.permits).acquire_owned().await;
         let permit = permit.map_err(|_| Error::bug("cannot open a session for reading: the pool is closed"))?;
         let idle = std::iter::from_fn(|| self.0.idle.lock().pop()).find(|member| !member.client.is_closed());
@@ -85,18 +85,18 @@ impl Sessions {
 }
 
 impl Lease {
-    pub fn client(&self) -> &Client {
+    pub(crate) fn client(&self) -> &Client {
         &self.member.as_ref().expect("a lease must have its session until it is dropped").client
     }
 
     /// Marks the session as busy with a query. Until [`Lease::idle`], dropping the lease ends the session and its
     /// query.
-    pub fn busy(&mut self) {
+    pub(crate) fn busy(&mut self) {
         self.busy = true;
     }
 
     /// Marks the session as idle: the query's result was read to its end.
-    pub fn idle(&mut self) {
+    pub(crate) fn idle(&mut self) {
         self.busy = false;
     }
 }

@@ -4,7 +4,7 @@
 const DAY: i64 = 86_400_000_000;
 
 /// Writes a date, given in days since 2000-01-01.
-pub fn date(days: i64) -> String {
+pub(crate) fn date(days: i64) -> String {
     match days {
         d if d == i64::from(i32::MAX) => "infinity".into(),
         d if d == i64::from(i32::MIN) => "-infinity".into(),
@@ -16,7 +16,7 @@ pub fn date(days: i64) -> String {
 }
 
 /// Writes a time of day, given in microseconds since midnight.
-pub fn time(micros: i64) -> String {
+pub(crate) fn time(micros: i64) -> String {
     let seconds = micros.div_euclid(1_000_000);
     let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
     format!("{hours:02}:{minutes:02}:{:02}.{:06}", seconds % 60, micros.rem_euclid(1_000_000))
@@ -24,7 +24,7 @@ pub fn time(micros: i64) -> String {
 
 /// Writes a timestamp, with or without time zone, given in microseconds since 2000-01-01. The session's time zone is
 /// UTC.
-pub fn timestamp(micros: i64) -> String {
+pub(crate) fn timestamp(micros: i64) -> String {
     match micros {
         i64::MAX => "infinity".into(),
         i64::MIN => "-infinity".into(),

@@ -12,15 +12,15 @@ use super::Lsn;
 use super::read::WireReader;
 
 /// Bytes before the payload of any message: tag and length.
-pub const HEADER: usize = 5;
+pub(crate) const HEADER: usize = 5;
 /// Bytes before the pgoutput message in a [`Frame::Data`]: the header, the tag `w`, two positions and a time.
-pub const DATA_HEADER: usize = HEADER + 1 + 8 + 8 + 8;
+pub(crate) const DATA_HEADER: usize = HEADER + 1 + 8 + 8 + 8;
 /// Microseconds between the Unix epoch and PostgreSQL's, 2000-01-01.
-pub const EPOCH_MICROS: i64 = 946_684_800_000_000;
+pub(crate) const EPOCH_MICROS: i64 = 946_684_800_000_000;
 
 /// One message from the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Frame<'a> {
+pub(crate) enum Frame<'a> {
     /// `w`: one message of the output plugin.
     Data {
         /// The message's position in the log. Positions can go back, because transactions arrive in commit order.
@@ -47,7 +47,7 @@ pub enum Frame<'a> {
 
 /// Returns the length of the first message in `buf`, with its header; `None` if the header is incomplete.
 #[inline]
-pub fn length(buf: &[u8]) -> Result<Option<usize>> {
+pub(crate) fn length(buf: &[u8]) -> Result<Option<usize>> {
     let Some(&[_, a, b, c, d]) = buf.first_chunk::<HEADER>() else { return Ok(None) };
     let length = i32::from_be_bytes([a, b, c, d]);
     match usize::try_from(length) {
@@ -58,7 +58,7 @@ pub fn length(buf: &[u8]) -> Result<Option<usize>> {
 
 /// Returns the first message of `buf` and its length; `None` if it is incomplete.
 #[inline]
-pub fn next(buf: &[u8]) -> Result<Option<(Frame<'_>, usize)>> {
+pub(crate) fn next(buf: &[u8]) -> Result<Option<(Frame<'_>, usize)>> {
     let Some(length) = length(buf)? else { return Ok(None) };
     let Some(whole) = buf.get(..length) else { return Ok(None) };
     let (Some(&tag), Some(body)) = (whole.first(), whole.get(HEADER..)) else { return Ok(None) };
@@ -95,7 +95,7 @@ fn data(body: &[u8]) -> Option<Frame<'_>> {
 /// Builds a standby status update as a whole `CopyData` message. `durable` is the position that the sink has committed;
 /// it is reported as both flushed and applied. `clock` is the local time in Unix microseconds. `reply` asks the server
 /// to answer at once.
-pub fn status(received: Lsn, durable: Lsn, clock: i64, reply: bool) -> [u8; 39] {
+pub(crate) fn status(received: Lsn, durable: Lsn, clock: i64, reply: bool) -> [u8; 39] {
     let mut out = [0; 39];
     out[0] = b'd';
     out[1..5].copy_from_slice(&38u32.to_be_bytes());
@@ -109,12 +109,12 @@ pub fn status(received: Lsn, durable: Lsn, clock: i64, reply: bool) -> [u8; 39] 
 }
 
 /// The encoded `CopyDone` message, which ends streaming.
-pub const COPY_DONE: [u8; 5] = [b'c', 0, 0, 0, 4];
+pub(crate) const COPY_DONE: [u8; 5] = [b'c', 0, 0, 0, 4];
 
 /// The fields of a server's error that are safe to show. The fields Detail, Where and Query are left out, because they
 /// can hold row values.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ServerError {
+pub(crate) struct ServerError {
     /// The five-character error code (SQLSTATE).
     pub code: String,
     /// The error's main text.
@@ -123,7 +123,7 @@ pub struct ServerError {
 
 impl ServerError {
     /// Reads the fields of an `ErrorResponse` body. A missing field stays empty.
-    pub fn parse(body: &[u8]) -> Self {
+    pub(crate) fn parse(body: &[u8]) -> Self {
         let field = |kind: u8| {
             let text = body.rsplit(|&byte| byte == 0).find_map(|field| field.strip_prefix(&[kind]));
             String::from_utf8_lossy(text.unwrap_or_default()).into_owned()

@@ -19,7 +19,7 @@ const WIDTH: usize = 17;
 
 impl Lsn {
     /// The position 0, which PostgreSQL uses for "no position".
-    pub const INVALID: Self = Self(0);
+    pub(crate) const INVALID: Self = Self(0);
 
     /// Returns the fixed-width form `XXXXXXXX/XXXXXXXX` in upper-case hexadecimal, which sorts bytewise in log order.
     pub fn fixed(self) -> [u8; WIDTH] {

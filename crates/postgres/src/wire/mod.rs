@@ -4,9 +4,9 @@
 //! data, so every length is checked first. `conn/` connects and authenticates; `assemble` decides what a message
 //! *means* for a batch.
 
-pub mod frames;
+pub(crate) mod frames;
 pub mod lsn;
-pub mod pgoutput;
+pub(crate) mod pgoutput;
 mod read;
 
 pub use lsn::Lsn;

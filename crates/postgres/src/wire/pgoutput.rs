@@ -14,7 +14,7 @@ use super::read::WireReader;
 
 /// A row of a table, in the protocol's `TupleData` form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tuple<'a> {
+pub(crate) struct Tuple<'a> {
     /// All bytes of the row, from the number of columns on.
     pub body: &'a [u8],
     /// The number of columns.
@@ -25,7 +25,7 @@ pub struct Tuple<'a> {
 
 /// The old row of an update or delete, as far as the server sends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Old<'a> {
+pub(crate) enum Old<'a> {
     /// The server sent no old row, because the columns of the replica identity did not change.
     Same,
     /// `K`: the columns of the table's replica identity; all others are null.
@@ -36,7 +36,7 @@ pub enum Old<'a> {
 
 impl<'a> Old<'a> {
     /// Returns the old row's tuple, if there is one.
-    pub fn tuple(self) -> Option<Tuple<'a>> {
+    pub(crate) fn tuple(self) -> Option<Tuple<'a>> {
         match self {
             Self::Same => None,
             Self::Key(tuple) | Self::Row(tuple) => Some(tuple),
@@ -46,7 +46,7 @@ impl<'a> Old<'a> {
 
 /// A table as the stream describes it.
 #[derive(Clone, Copy, Debug)]
-pub struct Relation<'a> {
+pub(crate) struct Relation<'a> {
     /// The table's oid.
     pub oid: u32,
     /// The table's schema; empty means `pg_catalog`.
@@ -61,7 +61,7 @@ pub struct Relation<'a> {
 
 /// A column as the stream describes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RelationColumn<'a> {
+pub(crate) struct RelationColumn<'a> {
     /// Whether the column is part of the replica identity.
     pub key: bool,
     /// The column's name.
@@ -74,7 +74,7 @@ pub struct RelationColumn<'a> {
 
 impl<'a> Relation<'a> {
     /// Returns the table's columns, in the order of tuples.
-    pub fn columns(&self) -> impl Iterator<Item = RelationColumn<'a>> + use<'a> {
+    pub(crate) fn columns(&self) -> impl Iterator<Item = RelationColumn<'a>> + use<'a> {
         let mut rest = WireReader(self.bytes);
         (0..self.columns).map_while(move |_| relation_column(&mut rest))
     }
@@ -82,7 +82,8 @@ impl<'a> Relation<'a> {
 
 /// One message of the output plugin.
 #[derive(Clone, Copy, Debug)]
-pub enum Message<'a> {
+#[allow(dead_code, reason = "each message has all fields of the protocol")]
+pub(crate) enum Message<'a> {
     /// `B`: a committed transaction begins; its changes follow.
     Begin {
         /// The commit time.
@@ -166,21 +167,21 @@ pub enum Message<'a> {
 
 /// Oids of truncated tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Relations<'a>(&'a [u8]);
+pub(crate) struct Relations<'a>(&'a [u8]);
 
 impl Relations<'_> {
     /// Returns the oids, in order.
-    pub fn oids(&self) -> impl Iterator<Item = u32> {
+    pub(crate) fn oids(&self) -> impl Iterator<Item = u32> {
         let mut rest = WireReader(self.0);
         std::iter::from_fn(move || rest.u32())
     }
 }
 
 /// How many bytes [`table_of`] needs from the start of an insert, update or delete message.
-pub const TABLE_WITHIN: usize = 1 + 4 + 4;
+pub(crate) const TABLE_WITHIN: usize = 1 + 4 + 4;
 
 /// Returns the oid of a change's table, from the first [`TABLE_WITHIN`] bytes.
-pub fn table_of(head: &[u8], streamed: bool) -> Option<u32> {
+pub(crate) fn table_of(head: &[u8], streamed: bool) -> Option<u32> {
     let mut rest = WireReader(head);
     if !matches!(rest.u8()?, b'I' | b'U' | b'D') {
         return None;
@@ -197,7 +198,7 @@ pub fn table_of(head: &[u8], streamed: bool) -> Option<u32> {
 /// # Errors
 /// Corrupt if `message` is not a message of protocol versions 1 to 4, or if bytes are missing or left over.
 #[inline]
-pub fn parse(message: &[u8], streamed: bool) -> Result<(u32, Message<'_>)> {
+pub(crate) fn parse(message: &[u8], streamed: bool) -> Result<(u32, Message<'_>)> {
     let mut rest = WireReader(message);
     parse_from(&mut rest, streamed).filter(|_| rest.0.is_empty()).ok_or_else(|| {
         let kind = message.first().map_or_else(String::new, |&kind| format!(" of kind {:?}", char::from(kind)));

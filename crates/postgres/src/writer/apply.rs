@@ -23,7 +23,7 @@ use crate::rowcodec::{Columns, Value, key_columns};
 
 /// A way to write rows. The writer tries the ways in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Way {
+pub(crate) enum Way {
     /// Writes new rows by COPY into the table itself, other rows by upsert.
     Direct,
     /// Writes all rows by upsert.
@@ -40,7 +40,7 @@ pub enum Way {
 const COPY_ROWS: usize = 500;
 
 /// The input rows of a statement: some columns of some changes. If `key` is set, the key columns come first.
-pub struct Projection<'a> {
+pub(crate) struct Projection<'a> {
     /// The changes.
     pub sorted: &'a Sorted<'a>,
     /// How rows of the changes' table are written.
@@ -55,7 +55,7 @@ pub struct Projection<'a> {
 
 /// One of the two keys that a change can have.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Key {
+pub(crate) enum Key {
     /// The row's key after the change.
     New,
     /// The row's key before the change.
@@ -63,7 +63,7 @@ pub enum Key {
 }
 
 /// Calls `value` for each column of `key`, with the column's index in the key. Returns the number of columns.
-pub fn key_values(
+pub(crate) fn key_values(
     binding: &Binding,
     key: &[u8],
     value: &mut dyn FnMut(usize, Value<'_>) -> Result<()>,
@@ -107,7 +107,7 @@ impl Rows for Projection<'_> {
 
 impl Sender<'_> {
     /// Sends the statements that write the changes of `sorted`. `copying`: the commit holds only pages of a first copy.
-    pub async fn apply(&mut self, sorted: &mut Sorted<'_>, way: Way, copying: bool) -> Result<(), Failure> {
+    pub(crate) async fn apply(&mut self, sorted: &mut Sorted<'_>, way: Way, copying: bool) -> Result<(), Failure> {
         self.clear(sorted).await?;
         self.fill(sorted, way).await?;
         for group in &sorted.groups {
@@ -157,7 +157,7 @@ impl Sender<'_> {
     }
 
     /// Deletes the destination's rows that have one of the `keys`.
-    pub async fn delete_keys(&mut self, binding: &Binding, keys: &dyn Rows) -> Result<(), Failure> {
+    pub(crate) async fn delete_keys(&mut self, binding: &Binding, keys: &dyn Rows) -> Result<(), Failure> {
         let key = &binding.shape.key;
         let text = |feed: &sql::Feed<'_>| sql::delete(&binding.target.rows, feed);
         self.run(binding, key, key.len(), keys, Step::Data, &text).await
@@ -226,7 +226,7 @@ impl Sender<'_> {
     /// Runs the query that `text` builds, with the changes in `input` as its input rows. Each result row must begin
     /// with the number of an input row, counted from 1. Returns each result row together with the index of its change
     /// in the commit. See [`Sender::run`] for `columns` and `keys`.
-    pub async fn query_about(
+    pub(crate) async fn query_about(
         &mut self,
         input: &Projection<'_>,
         columns: &[usize],

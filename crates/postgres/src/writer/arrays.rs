@@ -22,13 +22,13 @@ use crate::rowcodec::Value;
 /// Bytes of an array before its first element.
 const HEADER: usize = 20;
 /// OID of type `text`, for the elements of text arrays.
-pub const TEXT_OID: u32 = 25;
+pub(crate) const TEXT_OID: u32 = 25;
 const LEFT_OUT: &str = "cannot write a row: the stream left out a value";
 const MIXED_FORMS: &str = "cannot write rows: a column is text in one row and binary in another";
 
 /// Keeps buffers for reuse.
 #[derive(Clone, Default)]
-pub struct BufferPool(Arc<Mutex<Vec<Vec<u8>>>>);
+pub(crate) struct BufferPool(Arc<Mutex<Vec<Vec<u8>>>>);
 
 impl BufferPool {
     /// LIMIT: number of buffers that are kept for reuse, enough for the columns of a wide table. Others are freed.
@@ -50,7 +50,7 @@ impl BufferPool {
 }
 
 /// The values of one column in several rows, encoded as an array.
-pub struct Array {
+pub(crate) struct Array {
     bytes: Vec<u8>,
     rows: u32,
     nulls: bool,
@@ -60,7 +60,7 @@ pub struct Array {
 
 impl Array {
     /// Creates an empty array, in a buffer from `buffers`.
-    pub fn new(buffers: &BufferPool) -> Self {
+    pub(crate) fn new(buffers: &BufferPool) -> Self {
         let mut bytes = buffers.take();
         bytes.resize(HEADER, 0);
         Self { bytes, rows: 0, nulls: false, form: None, buffers: buffers.clone() }
@@ -70,7 +70,7 @@ impl Array {
     ///
     /// # Errors
     /// Corrupt for a value that the stream left out, and if text values and binary values are mixed.
-    pub fn push(&mut self, value: Value<'_>) -> Result<()> {
+    pub(crate) fn push(&mut self, value: Value<'_>) -> Result<()> {
         self.rows += 1;
         let (form, bytes) = match value {
             Value::Binary(bytes) => (Form::Binary, bytes),
@@ -89,13 +89,13 @@ impl Array {
     }
 
     /// Returns the form of the values, or `unknown` if all are NULL.
-    pub fn form(&self, unknown: Form) -> Form {
+    pub(crate) fn form(&self, unknown: Form) -> Form {
         self.form.unwrap_or(unknown)
     }
 
     /// Returns the array as a parameter. The elements have the type with OID `element` if the values are binary, and
     /// otherwise the type `text`. If all values are NULL, `unknown` says whether they count as binary or as text.
-    pub fn finish(mut self, element: u32, unknown: Form) -> Parameter {
+    pub(crate) fn finish(mut self, element: u32, unknown: Form) -> Parameter {
         if self.rows == 0 {
             // An array without elements has no dimensions.
             self.bytes.truncate(HEADER - 8);
@@ -120,21 +120,21 @@ fn put_bytes(out: &mut impl BufMut, bytes: &[u8]) -> Result<()> {
 }
 
 /// A statement parameter, already encoded in binary form. The driver does not check the parameter's type.
-pub struct Parameter {
+pub(crate) struct Parameter {
     bytes: Vec<u8>,
     buffers: BufferPool,
 }
 
 impl Parameter {
     /// Creates a parameter from its encoded bytes.
-    pub fn raw(bytes: &[u8], buffers: &BufferPool) -> Self {
+    pub(crate) fn raw(bytes: &[u8], buffers: &BufferPool) -> Self {
         let mut taken = buffers.take();
         taken.extend_from_slice(bytes);
         Self { bytes: taken, buffers: buffers.clone() }
     }
 
     /// Creates a parameter that is an array of texts.
-    pub fn texts<'t>(texts: impl IntoIterator<Item = &'t str>, buffers: &BufferPool) -> Result<Self> {
+    pub(crate) fn texts<'t>(texts: impl IntoIterator<Item = &'t str>, buffers: &BufferPool) -> Result<Self> {
         let mut array = Array::new(buffers);
         texts.into_iter().try_for_each(|text| array.push(Value::Text(text.as_bytes())))?;
         Ok(array.finish(TEXT_OID, Form::Text))
@@ -172,7 +172,7 @@ impl ToSql for Parameter {
 }
 
 /// A value in the server's answer, as raw bytes.
-pub struct RawValue<'a>(pub &'a [u8]);
+pub(crate) struct RawValue<'a>(pub &'a [u8]);
 
 impl<'a> FromSql<'a> for RawValue<'a> {
     fn from_sql(_: &Type, raw: &'a [u8]) -> Result<Self, Box<dyn StdError + Sync + Send>> {
@@ -185,7 +185,7 @@ impl<'a> FromSql<'a> for RawValue<'a> {
 }
 
 /// Writes the beginning of COPY data to `out`.
-pub fn copy_header(out: &mut BytesMut, form: Form) {
+pub(crate) fn copy_header(out: &mut BytesMut, form: Form) {
     if form == Form::Binary {
         out.put_slice(b"PGCOPY\n\xff\r\n\0");
         out.put_u64(0);
@@ -193,14 +193,14 @@ pub fn copy_header(out: &mut BytesMut, form: Form) {
 }
 
 /// Writes the end of COPY data to `out`.
-pub fn copy_trailer(out: &mut BytesMut, form: Form) {
+pub(crate) fn copy_trailer(out: &mut BytesMut, form: Form) {
     if form == Form::Binary {
         out.put_i16(-1);
     }
 }
 
 /// Writes the beginning of a row of COPY data to `out`.
-pub fn copy_row(out: &mut BytesMut, form: Form, columns: usize) -> Result<()> {
+pub(crate) fn copy_row(out: &mut BytesMut, form: Form, columns: usize) -> Result<()> {
     if form == Form::Binary {
         let too_many = |_| Error::corrupt("cannot write a row: it has more than 32 767 columns");
         out.put_i16(i16::try_from(columns).map_err(too_many)?);
@@ -214,7 +214,13 @@ pub fn copy_row(out: &mut BytesMut, form: Form, columns: usize) -> Result<()> {
 ///
 /// # Errors
 /// Corrupt for a value that the stream left out, and for a value that is not in the form `own`.
-pub fn copy_value(out: &mut BytesMut, form: Form, own: Option<Form>, value: Value<'_>, last: bool) -> Result<()> {
+pub(crate) fn copy_value(
+    out: &mut BytesMut,
+    form: Form,
+    own: Option<Form>,
+    value: Value<'_>,
+    last: bool,
+) -> Result<()> {
     match (form, own, value) {
         (Form::Binary, _, Value::Null) => out.put_i32(-1),
         (Form::Text, _, Value::Null) => out.put_slice(b"\\N"),

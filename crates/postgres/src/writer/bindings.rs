@@ -15,7 +15,7 @@ use crate::{kvrow, name};
 
 /// One session's cache of the destination's table definitions.
 #[derive(Default)]
-pub struct Bindings {
+pub(crate) struct Bindings {
     bound: Vec<Arc<Binding>>,
     targets: Vec<Arc<Target>>,
     pauses: HashMap<u32, Pause>,
@@ -43,7 +43,12 @@ impl Bindings {
     ///
     /// # Errors
     /// Refused if the destination has no such table, Config if the tables do not fit.
-    pub async fn get(&mut self, session: &Session, to: &Destination, table: &Arc<Table>) -> Result<Arc<Binding>> {
+    pub(crate) async fn get(
+        &mut self,
+        session: &Session,
+        to: &Destination,
+        table: &Arc<Table>,
+    ) -> Result<Arc<Binding>> {
         let layout = to.layout;
         if let Some(known) = self.bound.iter().rfind(|bound| Arc::ptr_eq(&bound.table, table)) {
             return Ok(Arc::clone(known));
@@ -104,7 +109,7 @@ impl Bindings {
 
     /// Whether a commit may COPY directly into `target`. After a COPY has failed on a duplicate key, returns false for
     /// a number of calls, so call it once per commit.
-    pub fn may_copy(&mut self, target: &Target) -> bool {
+    pub(crate) fn may_copy(&mut self, target: &Target) -> bool {
         match self.pauses.get_mut(&target.oid) {
             Some(pause) if pause.left > 0 => {
                 pause.left -= 1;
@@ -115,13 +120,13 @@ impl Bindings {
     }
 
     /// Whether a COPY into `target` has ever failed on a duplicate key.
-    pub fn has_collided(&self, target: &Target) -> bool {
+    pub(crate) fn has_collided(&self, target: &Target) -> bool {
         self.pauses.contains_key(&target.oid)
     }
 
     /// Records that the last attempt to write a commit failed on a duplicate key. Returns whether that attempt used
     /// COPY. If so, the next commits do not try COPY into the same tables.
-    pub fn record_collision(&mut self) -> bool {
+    pub(crate) fn record_collision(&mut self) -> bool {
         for &oid in &self.copied_into {
             let pause = self.pauses.entry(oid).or_default();
             pause.length = (pause.length * 2).clamp(Self::PAUSES.0, Self::PAUSES.1);

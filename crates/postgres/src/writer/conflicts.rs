@@ -84,7 +84,7 @@ impl Rows for Keys<'_> {
 impl Sender<'_> {
     /// Deletes the destination's outdated rows that conflict with rows of `group`. Returns the rows of `group` that may
     /// be written.
-    pub async fn make_room(&mut self, sorted: &Sorted<'_>, group: &Group) -> Result<Vec<u32>, Failure> {
+    pub(crate) async fn make_room(&mut self, sorted: &Sorted<'_>, group: &Group) -> Result<Vec<u32>, Failure> {
         let (binding, mut rows) = (&*group.binding, group.written());
         for constraint in self.constraints(binding).await? {
             let columns: Option<Vec<usize>> =

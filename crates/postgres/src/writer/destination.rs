@@ -43,7 +43,8 @@ impl Destination {
         Ok(Self { endpoint, layout, is_audit, has_siblings, memory, generation, fitted, source })
     }
 
-    /// Keeps the store in which writers look up the source's current rows: see [`driftless_core::sink::Sink::attach_source`].
+    /// Keeps the store in which writers look up the source's current rows: see
+    /// [`driftless_core::sink::Sink::attach_source`].
     pub fn attach_source(&self, source: &Arc<dyn Store>) {
         *self.source.lock() = Some(Arc::clone(source));
     }
@@ -56,13 +57,13 @@ impl Destination {
     }
 
     /// Records that the destination's table has all columns of `shape`, the source's table.
-    pub fn record_fit(&self, shape: &Arc<Shape>) {
+    pub(crate) fn record_fit(&self, shape: &Arc<Shape>) {
         let mut fitted = self.fitted.lock();
         fitted.insert(shape.full_name(), Arc::clone(shape));
     }
 
     /// Returns the definition that [`Destination::record_fit`] last recorded for the source's table `table`.
-    pub fn fitted(&self, table: &str) -> Option<Arc<Shape>> {
+    pub(crate) fn fitted(&self, table: &str) -> Option<Arc<Shape>> {
         self.fitted.lock().get(table).cloned()
     }
 
@@ -75,7 +76,7 @@ impl Destination {
     }
 
     /// Tells writers to look up the tables again, because driftless has created some or built their keys.
-    pub fn tables_changed(&self) {
+    pub(crate) fn tables_changed(&self) {
         // ORDERING: Release, so that the tables exist before any writer sees the new number.
         self.generation.fetch_add(1, Ordering::Release);
     }

@@ -30,7 +30,7 @@ const STATEMENT_BYTES: usize = 1 << 20;
 const COPY_BYTES: usize = 128 << 10;
 
 /// What a writer needs to send rows.
-pub struct Sender<'a> {
+pub(crate) struct Sender<'a> {
     /// The session that sends the rows.
     pub session: &'a mut Session,
     /// The cached definitions of the destination's tables.
@@ -48,7 +48,7 @@ pub struct Sender<'a> {
 }
 
 /// Rows to send.
-pub trait Rows: Sync {
+pub(crate) trait Rows: Sync {
     /// Number of rows.
     fn count(&self) -> usize;
     /// Calls `value` for each value of row `index`, with its index in the row. Returns the number of bytes.
@@ -60,7 +60,7 @@ impl Sender<'_> {
     ///
     /// `columns` selects the columns to send, by index in the source's table. The first `keys` of these columns take
     /// their values from the rows' keys. If `step` is `Patch`, the number of rows is added as the last parameter.
-    pub async fn run(
+    pub(crate) async fn run(
         &mut self,
         binding: &Binding,
         columns: &[usize],
@@ -88,7 +88,7 @@ impl Sender<'_> {
     /// Encodes one chunk of `rows` as arrays, one array per column. The chunk begins at row `from`, and ends once it
     /// has `limit` bytes. Returns the chunk's number of rows, a [`Feed`] that describes the arrays, and the arrays
     /// themselves. See [`Sender::run`] for `columns` and `keys`.
-    pub fn array_feed<'b>(
+    pub(crate) fn array_feed<'b>(
         &self,
         binding: &'b Binding,
         columns: &[usize],
@@ -114,7 +114,7 @@ impl Sender<'_> {
     }
 
     /// Sets the sequences that have changed.
-    pub async fn sequences(&mut self, sorted: &Sorted<'_>) -> Result<(), Failure> {
+    pub(crate) async fn sequences(&mut self, sorted: &Sorted<'_>) -> Result<(), Failure> {
         if sorted.sequences.is_empty() {
             return Ok(());
         }
@@ -138,14 +138,14 @@ impl Sender<'_> {
     }
 
     /// Sends a command about the transaction itself, such as BEGIN.
-    pub async fn control(&mut self, text: &'static str) {
+    pub(crate) async fn control(&mut self, text: &'static str) {
         let client = Arc::clone(&self.session.client);
         let pending = start(async move { client.batch_execute(text).await.map(|()| 0) }).await;
         self.pipeline.push(Step::Control, pending);
     }
 
     /// Sends a statement, and returns before it is answered.
-    pub async fn execute(&mut self, text: &str, parameters: Vec<Parameter>, step: Step) -> Result<(), Failure> {
+    pub(crate) async fn execute(&mut self, text: &str, parameters: Vec<Parameter>, step: Step) -> Result<(), Failure> {
         let statement = self.pipeline.check(self.session.prepare(text).await, step).await?;
         let client = Arc::clone(&self.session.client);
         let pending = start(async move { client.execute_raw(&statement, parameters).await }).await;
@@ -185,7 +185,13 @@ impl Sender<'_> {
 
     /// Sends rows by the COPY statement `text`, with data in `form`. `forms` are the forms of the columns. Returns
     /// before the server has answered the end of the COPY.
-    pub async fn copy(&mut self, text: &str, form: Form, rows: &dyn Rows, forms: &[Form]) -> Result<(), Failure> {
+    pub(crate) async fn copy(
+        &mut self,
+        text: &str,
+        form: Form,
+        rows: &dyn Rows,
+        forms: &[Form],
+    ) -> Result<(), Failure> {
         // After a failed statement the server refuses COPY, and the session would become unusable. So wait for the
         // answers first.
         if self.pipeline.writes_rows() {

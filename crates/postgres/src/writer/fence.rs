@@ -38,7 +38,7 @@ const END: &str = "\
 
 /// SQL expression that takes the lane's lock for this session. It is part of a statement that updates the lane's row.
 /// Parameters: pipeline, lane.
-pub const HOLD: &str = "pg_advisory_lock_shared(hashtext('driftless lane ' || $1::text), $2::int)";
+pub(crate) const HOLD: &str = "pg_advisory_lock_shared(hashtext('driftless lane ' || $1::text), $2::int)";
 
 /// Records this session's server process for the lane; returns the lane's commit number. Parameters: pipeline, lane,
 /// epoch.
@@ -51,7 +51,7 @@ const RECORD: &str = "\
 ///
 /// # Errors
 /// Transient if a session does not end in time.
-pub async fn end_sessions(client: &Client, pipeline: &str, lane: Option<(i32, i64)>) -> Result<()> {
+pub(crate) async fn end_sessions(client: &Client, pipeline: &str, lane: Option<(i32, i64)>) -> Result<()> {
     let (lane, epoch) = lane.unzip();
     let attempt = format!("end the session that previously wrote pipeline {pipeline}");
     let broken = |error| translate(&error, &attempt);
@@ -76,7 +76,7 @@ pub async fn end_sessions(client: &Client, pipeline: &str, lane: Option<(i32, i6
 /// # Errors
 /// Fenced if another epoch has begun. StageLost if the destination has lost commits, as after a failover to a replica
 /// that lagged; the pipeline then continues from what that replica has.
-pub async fn rejoin(client: &Client, pipeline: &str, lane: i32, epoch: i64, landed: u64) -> Result<u64> {
+pub(crate) async fn rejoin(client: &Client, pipeline: &str, lane: i32, epoch: i64, landed: u64) -> Result<u64> {
     end_sessions(client, pipeline, Some((lane, epoch))).await?;
     let broken = |error| translate(&error, format!("resume lane {lane} of pipeline {pipeline}"));
     let row = client.query_opt(&format!("{RECORD}, {HOLD}"), &[&pipeline, &lane, &epoch]).await.map_err(broken)?;
@@ -99,6 +99,6 @@ pub async fn rejoin(client: &Client, pipeline: &str, lane: i32, epoch: i64, land
 }
 
 /// Returns the error for a lane that another process has claimed.
-pub fn fenced(pipeline: &str, lane: i32) -> Error {
+pub(crate) fn fenced(pipeline: &str, lane: i32) -> Error {
     Error::fenced(format!("cannot write to lane {lane} of pipeline {pipeline}: another process has claimed the lane"))
 }

@@ -21,7 +21,7 @@ use super::{Done, Job};
 
 /// LIMIT: commits in flight. The second commit is sent while the server makes the first one durable. A third commit
 /// would only wait.
-pub const IN_FLIGHT: usize = 2;
+pub(crate) const IN_FLIGHT: usize = 2;
 
 /// A commit that was sent, or that waits for earlier ones.
 struct Flight {

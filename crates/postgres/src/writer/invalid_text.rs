@@ -13,7 +13,7 @@ const TEXTS: [u32; 2] = [114, 142];
 
 /// Describes the first value of a commit that is not valid UTF-8, and how to find its row at the source. Does not show
 /// the value.
-pub fn describe_invalid_text(changes: &Changes) -> Option<String> {
+pub(crate) fn describe_invalid_text(changes: &Changes) -> Option<String> {
     let shapes = Shapes::default();
     changes.iter().filter(|row| !row.body.is_empty()).find_map(|row| {
         let shape = shapes.get(row.table).ok()?;

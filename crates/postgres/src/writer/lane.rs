@@ -39,7 +39,7 @@ enum Staged {
 }
 
 /// One lane of a pipeline, under the epoch of one claim.
-pub struct PgLane {
+pub(crate) struct PgLane {
     /// The destination.
     pub destination: Arc<Destination>,
     /// Name of the pipeline.
@@ -65,7 +65,7 @@ pub struct PgLane {
 
 impl PgLane {
     /// Creates the lane that `session` has claimed, in the state that `record` describes.
-    pub fn new(
+    pub(crate) fn new(
         destination: &Arc<Destination>,
         claim: &Claim,
         foreign: bool,
@@ -91,7 +91,7 @@ impl PgLane {
     }
 
     /// Commits changes together with their checkpoint: see [`driftless_core::sink::Writer::commit`].
-    pub async fn commit(&mut self, commit: &Commit) -> Result<()> {
+    pub(crate) async fn commit(&mut self, commit: &Commit) -> Result<()> {
         self.record_commit(commit);
         self.ready().await?;
         // Compare the commit numbers first. If the commit has already landed, it does not matter that the staged
@@ -129,7 +129,7 @@ impl PgLane {
     }
 
     /// Adds changes to the open transaction: see [`driftless_core::sink::Writer::stage`].
-    pub async fn stage(&mut self, changes: &Changes) -> Result<()> {
+    pub(crate) async fn stage(&mut self, changes: &Changes) -> Result<()> {
         self.ready().await?;
         if self.staged == Staged::Lost {
             return Err(self.stage_lost());
@@ -340,7 +340,7 @@ impl PgLane {
     ///
     /// # Errors
     /// As [`PgLane::commit`]. The transaction that was begun may still be open.
-    pub async fn send_pipelined(&mut self, commit: &Commit, before: usize) -> Result<Option<Sent>> {
+    pub(crate) async fn send_pipelined(&mut self, commit: &Commit, before: usize) -> Result<Option<Sent>> {
         if before == 0 {
             self.ready().await?;
         }
@@ -355,13 +355,13 @@ impl PgLane {
     }
 
     /// Records that `commit`, which [`PgLane::send_pipelined`] has sent, has landed.
-    pub fn landed(&mut self, commit: &Commit) {
+    pub(crate) fn landed(&mut self, commit: &Commit) {
         self.number = commit.number;
     }
 
     /// Rolls back after a commit from [`PgLane::send_pipelined`] has failed. At this point, all later commits have
     /// failed too, and their answers were read. Afterwards the session has no open transaction, or is closed.
-    pub async fn clean_up(&mut self, out_of_sync: bool) {
+    pub(crate) async fn clean_up(&mut self, out_of_sync: bool) {
         if out_of_sync {
             self.session = None;
         }

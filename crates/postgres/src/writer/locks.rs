@@ -16,11 +16,11 @@ use crate::conn::errors::LOCKED;
 use crate::conn::{self, translate};
 
 /// LIMIT: how long readers of a table may wait behind a statement that needs an exclusive lock.
-pub const SET_SHORT_TIMEOUT: &str = "set lock_timeout = '1s'";
+pub(crate) const SET_SHORT_TIMEOUT: &str = "set lock_timeout = '1s'";
 /// Restores the lock timeout of [`conn::Session::WRITE`] after [`SET_SHORT_TIMEOUT`].
-pub const RESTORE_TIMEOUT: &str = "set lock_timeout = '60s'";
+pub(crate) const RESTORE_TIMEOUT: &str = "set lock_timeout = '60s'";
 /// LIMIT: how long a statement that only reads waits for a lock, before it fails.
-pub const SET_READ_TIMEOUT: &str = "set lock_timeout = '5s'";
+pub(crate) const SET_READ_TIMEOUT: &str = "set lock_timeout = '5s'";
 /// LIMIT: pause between two tries to lock a table. Meanwhile, other sessions can read the table.
 const PAUSE: Duration = Duration::from_secs(3);
 
@@ -65,17 +65,17 @@ const LONGEST_RUNNING: &str = "\
 
 /// Wraps SQL that needs an exclusive lock, so that it waits only briefly for the lock. The result runs as one
 /// transaction, or as a part of the open one.
-pub fn with_short_timeout(sql: &str) -> String {
+pub(crate) fn with_short_timeout(sql: &str) -> String {
     format!("{SET_SHORT_TIMEOUT}; {sql}; {RESTORE_TIMEOUT}")
 }
 
 /// Whether an error is a lock timeout.
-pub fn is_locked(error: &Error) -> bool {
+pub(crate) fn is_locked(error: &Error) -> bool {
     error.code() == Some(LOCKED)
 }
 
 /// Adds the names of the sessions that hold a lock on `table` to `error`, which reports a lock timeout.
-pub async fn with_lock_holder(destination: &Destination, error: Error, table: &str) -> Error {
+pub(crate) async fn with_lock_holder(destination: &Destination, error: Error, table: &str) -> Error {
     match tokio::time::timeout(CHECK_TIMEOUT, lock_holders(destination, table)).await {
         Ok(Ok(Some(who))) => {
             error.with(format!("the table is in use by {who}; driftless tries again until it is free"))
@@ -104,19 +104,19 @@ async fn describe_blocker(destination: &Destination) -> Result<Option<String>> {
 }
 
 /// Measures the time that one statement waits for its exclusive lock, over all its tries.
-pub struct LockWait {
+pub(crate) struct LockWait {
     begun: Instant,
     waits: Option<Waiting>,
 }
 
 impl LockWait {
     /// Starts the clock, before the first try.
-    pub fn begin() -> Self {
+    pub(crate) fn begin() -> Self {
         Self { begun: Instant::now(), waits: None }
     }
 
     /// Pauses after a try that did not get the lock, to let readers through.
-    pub async fn pause(&mut self, error: &Error) {
+    pub(crate) async fn pause(&mut self, error: &Error) {
         let waits =
             self.waits.get_or_insert_with(|| Waiting::since(self.begun, "a lock on a table of the destination"));
         waits.describe(format!("a lock on a table of the destination: {error}"));
@@ -128,7 +128,7 @@ impl LockWait {
 ///
 /// # Errors
 /// The server's errors, except lock timeouts.
-pub async fn run_exclusive(
+pub(crate) async fn run_exclusive(
     session: &Session,
     destination: &Destination,
     table: &str,
@@ -151,7 +151,7 @@ pub async fn run_exclusive(
 ///
 /// # Errors
 /// The errors of `work`.
-pub async fn watched<T>(
+pub(crate) async fn watched<T>(
     destination: &Destination,
     what: &'static str,
     work: impl Future<Output = Result<T>>,

@@ -12,24 +12,24 @@
 //! - [`conflicts`] decides between conflicting rows. [`widen`] adds new columns of the source's tables, and [`types`]
 //!   adds new enum labels and attributes of composite types.
 
-pub mod apply;
-pub mod arrays;
-pub mod bindings;
-pub mod conflicts;
-pub mod destination;
-pub mod feed;
-pub mod fence;
-pub mod flights;
+pub(crate) mod apply;
+pub(crate) mod arrays;
+pub(crate) mod bindings;
+pub(crate) mod conflicts;
+pub(crate) mod destination;
+pub(crate) mod feed;
+pub(crate) mod fence;
+pub(crate) mod flights;
 mod invalid_text;
-pub mod lane;
-pub mod locks;
-pub mod pipeline;
-pub mod session;
-pub mod sort;
-pub mod sql;
-pub mod target;
-pub mod types;
-pub mod widen;
+pub(crate) mod lane;
+pub(crate) mod locks;
+pub(crate) mod pipeline;
+pub(crate) mod session;
+pub(crate) mod sort;
+pub(crate) mod sql;
+pub(crate) mod target;
+pub(crate) mod types;
+pub(crate) mod widen;
 
 use std::sync::Arc;
 
@@ -51,7 +51,7 @@ enum Job {
 }
 
 /// Writes one lane: passes each call to the task that owns the lane.
-pub struct PgWriter {
+pub(crate) struct PgWriter {
     // Needs no bound: the caller keeps at most `Limits::in_flight` commits in progress.
     jobs: mpsc::UnboundedSender<Job>,
     destination: Arc<Destination>,
@@ -59,7 +59,7 @@ pub struct PgWriter {
 
 impl PgWriter {
     /// Starts the task of a claimed lane. When the writer is dropped, the task ends, and its session with it.
-    pub fn start(lane: PgLane) -> Self {
+    pub(crate) fn start(lane: PgLane) -> Self {
         let (jobs, inbox) = mpsc::unbounded_channel();
         let destination = Arc::clone(&lane.destination);
         tokio::spawn(of_pipeline(lane.pipeline.as_str().into(), flights::work(lane, inbox)));

@@ -15,7 +15,7 @@ use crate::conn::{translate, translate_of_rows};
 
 /// The purpose of a statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub(crate) enum Step {
     /// Transaction control and settings: BEGIN, SAVEPOINT, SET and so on.
     Control,
     /// Raising the commit number in the lane's record.
@@ -30,7 +30,7 @@ pub enum Step {
 
 /// Why a transaction failed.
 #[derive(Debug)]
-pub enum Failure {
+pub(crate) enum Failure {
     /// The lane's record does not have the expected owner and commit number.
     Stale,
     /// A row to patch does not exist.
@@ -52,7 +52,7 @@ pub enum Failure {
 
 impl Failure {
     /// Translates the driver's error for a statement. `about` is the table that the statement uses, if any.
-    pub fn of(error: &tokio_postgres::Error, step: Step, about: Option<&Arc<Target>>) -> Self {
+    pub(crate) fn of(error: &tokio_postgres::Error, step: Step, about: Option<&Arc<Target>>) -> Self {
         let attempt = match about {
             Some(target) => format!("write to table {:?} of the destination", target.name),
             None => "write to the destination".to_owned(),
@@ -76,7 +76,7 @@ impl Failure {
     }
 
     /// Adds details to the server's error: which row holds the invalid text, or which session locks the table.
-    pub async fn explained(self, changes: &Changes, destination: &Destination) -> Self {
+    pub(crate) async fn explained(self, changes: &Changes, destination: &Destination) -> Self {
         match self {
             Self::Locked(error, Some(target)) => {
                 Self::Locked(locks::with_lock_holder(destination, error, &target.sql).await, None)
@@ -90,7 +90,7 @@ impl Failure {
     }
 
     /// Returns the error for the engine. Call this only if no other way to write the changes is left.
-    pub fn into_error(self) -> Error {
+    pub(crate) fn into_error(self) -> Error {
         match self {
             Self::Stale => {
                 Error::bug("cannot write to the destination: the lane's record has another epoch or commit number")
@@ -128,7 +128,7 @@ impl From<Error> for Failure {
 
 /// Statements that were sent and not yet answered, in order.
 #[derive(Default)]
-pub struct Pipeline {
+pub(crate) struct Pipeline {
     pending: Vec<(Step, Option<Arc<Target>>, Pending)>,
     /// The table that the next statements are about, for their errors.
     pub about: Option<Arc<Target>>,
@@ -136,12 +136,12 @@ pub struct Pipeline {
 
 impl Pipeline {
     /// Adds a statement that was sent. `pending` is its answer.
-    pub fn push(&mut self, step: Step, pending: Pending) {
+    pub(crate) fn push(&mut self, step: Step, pending: Pending) {
         self.pending.push((step, self.about.clone(), pending));
     }
 
     /// Whether a statement that writes rows is unanswered. A constraint may still refuse it.
-    pub fn writes_rows(&self) -> bool {
+    pub(crate) fn writes_rows(&self) -> bool {
         self.pending.iter().any(|(step, ..)| matches!(step, Step::Clear | Step::Data | Step::Patch))
     }
 
@@ -149,7 +149,7 @@ impl Pipeline {
     ///
     /// # Errors
     /// The first failure in the order of sending. Later ones only say that the transaction is aborted.
-    pub async fn drain(&mut self) -> Result<(), Failure> {
+    pub(crate) async fn drain(&mut self) -> Result<(), Failure> {
         let mut first = Ok(());
         for (step, about, pending) in self.pending.drain(..) {
             if let Err(error) = answer(pending).await
@@ -166,7 +166,11 @@ impl Pipeline {
     /// # Errors
     /// Fails if `answer` is an error. If an earlier statement has failed too, returns that earlier failure, because it
     /// is the cause.
-    pub async fn check<T>(&mut self, answer: Result<T, tokio_postgres::Error>, step: Step) -> Result<T, Failure> {
+    pub(crate) async fn check<T>(
+        &mut self,
+        answer: Result<T, tokio_postgres::Error>,
+        step: Step,
+    ) -> Result<T, Failure> {
         match answer {
             Ok(value) => Ok(value),
             Err(error) => {
@@ -178,7 +182,7 @@ impl Pipeline {
 }
 
 /// A transaction whose statements were sent.
-pub struct Sent {
+pub(crate) struct Sent {
     /// The statements, and their answers.
     pub pipeline: Pipeline,
     /// `Ok` if all statements were sent, including the end of the transaction; otherwise the error that prevented it.
@@ -189,7 +193,7 @@ pub struct Sent {
 
 impl Sent {
     /// Waits for the answers to all statements.
-    pub async fn answer(mut self) -> Result<(), Failure> {
+    pub(crate) async fn answer(mut self) -> Result<(), Failure> {
         // If a statement failed, that may have caused the error in `applied`. So the statement's error comes first.
         self.pipeline.drain().await.and(self.applied)
     }

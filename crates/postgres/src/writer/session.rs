@@ -59,7 +59,7 @@ const LOGS_PARAMETERS: &str = "\
         or coalesce(current_setting('log_transaction_sample_rate', true), '0') <> '0')";
 
 /// A statement that was sent, and its answer.
-pub enum Pending {
+pub(crate) enum Pending {
     /// The statement was answered at once.
     Answered(Result<u64, tokio_postgres::Error>),
     /// A task reads the statement's answer.
@@ -67,7 +67,7 @@ pub enum Pending {
 }
 
 /// A database session at the destination, with its prepared statements.
-pub struct Session {
+pub(crate) struct Session {
     /// The driver's client. Shared, because a started statement outlives the call that started it.
     pub client: Arc<Client>,
     statements: HashMap<String, Statement>,
@@ -93,7 +93,7 @@ impl Session {
     ///
     /// # Errors
     /// Transient if the server is a standby, otherwise the server's error.
-    pub async fn open(destination: &Destination) -> Result<Self> {
+    pub(crate) async fn open(destination: &Destination) -> Result<Self> {
         let client = destination.endpoint.session(&conn::Session::WRITE).await?;
         let broken = |error| translate(&error, "set up a session at the destination");
         client.batch_execute(UNPRIVILEGED).await.map_err(broken)?;
@@ -126,12 +126,12 @@ impl Session {
     /// each table would need its own temporary table.
     ///
     /// Always false if the role may not create temporary tables.
-    pub fn must_hide(&self, shape: &Shape) -> bool {
+    pub(crate) fn must_hide(&self, shape: &Shape) -> bool {
         self.logs_parameters && self.temporaries && shape.flat_key
     }
 
     /// Returns the prepared statement for `text`. Each text is prepared once per session.
-    pub async fn prepare(&mut self, text: &str) -> Result<Statement, tokio_postgres::Error> {
+    pub(crate) async fn prepare(&mut self, text: &str) -> Result<Statement, tokio_postgres::Error> {
         if let Some(known) = self.statements.get(text) {
             return Ok(known.clone());
         }
@@ -144,13 +144,13 @@ impl Session {
     }
 
     /// Drops the prepared statements, because tables may have changed.
-    pub fn forget_statements(&mut self) {
+    pub(crate) fn forget_statements(&mut self) {
         self.statements.clear();
     }
 
     /// Returns the name for the temporary table that the statement `made_by` creates. Equal statements get the same
     /// name. Different statements get different names, because their tables may exist at the same time.
-    pub fn temporary(&mut self, made_by: &str) -> String {
+    pub(crate) fn temporary(&mut self, made_by: &str) -> String {
         let known = self.temporary.iter().position(|text| text == made_by);
         let index = known.unwrap_or_else(|| {
             self.temporary.push(made_by.to_owned());
@@ -164,7 +164,9 @@ impl Session {
 ///
 /// A task reads the answer. Otherwise the driver would stop at the unread answer, and the next statement would wait
 /// forever.
-pub async fn start(future: impl Future<Output = Result<u64, tokio_postgres::Error>> + Send + 'static) -> Pending {
+pub(crate) async fn start(
+    future: impl Future<Output = Result<u64, tokio_postgres::Error>> + Send + 'static,
+) -> Pending {
     let mut future: Pin<Box<dyn Future<Output = _> + Send>> = Box::pin(future);
     // Poll once now: the driver then queues the statement, so that all statements keep their order.
     match std::future::poll_fn(|cx| Poll::Ready(future.as_mut().poll(cx))).await {
@@ -174,7 +176,7 @@ pub async fn start(future: impl Future<Output = Result<u64, tokio_postgres::Erro
 }
 
 /// Waits for the answer to a statement that [`start`] has sent. Returns the number of rows.
-pub async fn answer(pending: Pending) -> Result<u64, tokio_postgres::Error> {
+pub(crate) async fn answer(pending: Pending) -> Result<u64, tokio_postgres::Error> {
     match pending {
         Pending::Answered(answer) => answer,
         Pending::Running(task) => match task.await {
@@ -187,13 +189,13 @@ pub async fn answer(pending: Pending) -> Result<u64, tokio_postgres::Error> {
 }
 
 /// Reads the value in column `column` of `row`. Only for rows of driftless' own queries, whose types are known.
-pub fn get<'a, T: tokio_postgres::types::FromSql<'a>>(row: &'a tokio_postgres::Row, column: usize) -> Result<T> {
+pub(crate) fn get<'a, T: tokio_postgres::types::FromSql<'a>>(row: &'a tokio_postgres::Row, column: usize) -> Result<T> {
     row.try_get(column)
         .map_err(|_| Error::corrupt("cannot read the destination's records: a column has an unexpected type"))
 }
 
 /// Converts an epoch or a counter of driftless' records from `bigint` to `u64`. Fails if it is negative.
-pub fn unsigned(number: i64) -> Result<u64> {
+pub(crate) fn unsigned(number: i64) -> Result<u64> {
     u64::try_from(number)
         .map_err(|_| Error::corrupt(format!("cannot read a pipeline's records: a number is negative: {number}")))
 }
@@ -203,7 +205,7 @@ pub fn unsigned(number: i64) -> Result<u64> {
 ///
 /// # Errors
 /// The driver's errors.
-pub async fn guard(client: &Client) -> Result<bool, tokio_postgres::Error> {
+pub(crate) async fn guard(client: &Client) -> Result<bool, tokio_postgres::Error> {
     let pairs: Vec<String> = PRIVILEGED.iter().map(|(name, value)| format!("['{name}', '{value}']")).collect();
     let text = format!(
         "do $guarded$ declare pair text[]; begin \

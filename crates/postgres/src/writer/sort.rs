@@ -17,7 +17,7 @@ use super::target::Binding;
 use crate::rowcodec::{Columns, Value, begin, push};
 
 /// A commit's changes to one version of a table's definition. The lists hold indexes into the commit's changes.
-pub struct Group {
+pub(crate) struct Group {
     /// How the table's rows are written.
     pub binding: Arc<Binding>,
     /// Whether all rows of the table are removed first.
@@ -35,7 +35,7 @@ pub struct Group {
 }
 
 /// A commit's changes, sorted by table and by what to do with them.
-pub struct Sorted<'a> {
+pub(crate) struct Sorted<'a> {
     /// The changes, in their original order.
     pub changes: &'a Changes,
     /// One group per table and definition, in order of appearance.
@@ -51,7 +51,12 @@ impl<'a> Sorted<'a> {
     ///
     /// # Errors
     /// Those of [`Bindings::get`].
-    pub async fn new(changes: &'a Changes, session: &Session, to: &Destination, cache: &mut Bindings) -> Result<Self> {
+    pub(crate) async fn new(
+        changes: &'a Changes,
+        session: &Session,
+        to: &Destination,
+        cache: &mut Bindings,
+    ) -> Result<Self> {
         let widened = cache.widened;
         let mut sorted = Self { changes, groups: Vec::new(), sequences: Vec::new(), filled: HashMap::new() };
         let mut last = 0;
@@ -96,12 +101,12 @@ impl<'a> Sorted<'a> {
     }
 
     /// Returns the key of change `index`.
-    pub fn key(&self, index: u32) -> &'a [u8] {
+    pub(crate) fn key(&self, index: u32) -> &'a [u8] {
         self.changes.row(index as usize).key
     }
 
     /// Returns the body of change `index`, including the values that [`Sorted::fill`] has added.
-    pub fn body(&self, index: u32) -> &[u8] {
+    pub(crate) fn body(&self, index: u32) -> &[u8] {
         match self.filled.get(&index) {
             Some(filled) => filled,
             None => self.changes.row(index as usize).body,
@@ -112,7 +117,7 @@ impl<'a> Sorted<'a> {
     ///
     /// # Errors
     /// Corrupt if the change's body is broken.
-    pub fn fill<'v>(&mut self, index: u32, value: impl Fn(usize) -> Value<'v>) -> Result<()> {
+    pub(crate) fn fill<'v>(&mut self, index: u32, value: impl Fn(usize) -> Value<'v>) -> Result<()> {
         let body = self.changes.row(index as usize).body;
         let columns = Columns::of(body)?;
         let mut filled = Vec::with_capacity(body.len());
@@ -133,7 +138,7 @@ impl Group {
     }
 
     /// Returns all changes of this group that insert or update a row.
-    pub fn written(&self) -> Vec<u32> {
+    pub(crate) fn written(&self) -> Vec<u32> {
         [&self.puts[..], &self.fresh, &self.patches, &self.moved].concat()
     }
 }

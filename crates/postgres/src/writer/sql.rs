@@ -9,7 +9,7 @@ use std::ops::Range;
 
 /// The form in which a column's values are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Form {
+pub(crate) enum Form {
     /// In the type's binary form.
     Binary,
     /// In the type's text form.
@@ -18,7 +18,7 @@ pub enum Form {
 
 /// One column of a feed.
 #[derive(Clone, Copy, Debug)]
-pub struct FeedColumn<'a> {
+pub(crate) struct FeedColumn<'a> {
     /// Name of the destination's column, quoted.
     pub name: &'a str,
     /// The column's type without modifier, as `format_type` prints it.
@@ -29,7 +29,7 @@ pub struct FeedColumn<'a> {
 
 /// Rows as the input of a statement.
 #[derive(Clone, Debug)]
-pub struct Feed<'a> {
+pub(crate) struct Feed<'a> {
     /// The columns of the rows.
     pub columns: Vec<FeedColumn<'a>>,
     /// The temporary table that holds the rows, quoted; `None` for array parameters.
@@ -73,7 +73,7 @@ fn list(items: impl IntoIterator<Item = usize>, one: impl Fn(usize) -> String) -
 }
 
 /// Returns the statement that inserts all rows of the feed. Their keys must not exist yet.
-pub fn insert(table: &str, feed: &Feed<'_>, overriding: bool) -> String {
+pub(crate) fn insert(table: &str, feed: &Feed<'_>, overriding: bool) -> String {
     let all = || 0..feed.columns.len();
     let (mut names, mut values) = (list(all(), |i| feed.columns[i].name.to_owned()), list(all(), |i| feed.value(i)));
     for (name, value) in feed.constants {
@@ -86,7 +86,7 @@ pub fn insert(table: &str, feed: &Feed<'_>, overriding: bool) -> String {
 
 /// Returns the statement that inserts the rows of the feed, and updates all columns of a row whose key exists. With
 /// `skip_equal`, the statement does not write rows that are already equal.
-pub fn upsert(table: &str, feed: &Feed<'_>, key: &[usize], overriding: bool, skip_equal: bool) -> String {
+pub(crate) fn upsert(table: &str, feed: &Feed<'_>, key: &[usize], overriding: bool, skip_equal: bool) -> String {
     let name = |i: usize| feed.columns[i].name.to_owned();
     let insert = format!("{} on conflict ({})", insert(table, feed, overriding), list(key.iter().copied(), name));
     let rest = || (0..feed.columns.len()).filter(|i| !key.contains(i));
@@ -102,14 +102,14 @@ pub fn upsert(table: &str, feed: &Feed<'_>, key: &[usize], overriding: bool, ski
 }
 
 /// Returns the statement that deletes the rows that match a row of the feed in all its columns.
-pub fn delete(table: &str, feed: &Feed<'_>) -> String {
+pub(crate) fn delete(table: &str, feed: &Feed<'_>) -> String {
     format!("delete from {table} t using {} where {}", feed.relation(false), feed.join(0..feed.columns.len()))
 }
 
 /// Returns the statement that updates rows. The first `key` columns of the feed identify a row, and the other columns
 /// hold its new values. The last parameter is the expected number of rows. If the statement updates another number of
 /// rows, it fails with a division by zero. Only an error can stop the COMMIT, which the writer has already sent.
-pub fn update(table: &str, feed: &Feed<'_>, key: usize) -> String {
+pub(crate) fn update(table: &str, feed: &Feed<'_>, key: usize) -> String {
     let sets = list(key..feed.columns.len(), |i| format!("{} = {}", feed.columns[i].name, feed.value(i)));
     let count = if feed.temporary.is_some() { 1 } else { feed.columns.len() + 1 };
     format!(
@@ -122,7 +122,7 @@ pub fn update(table: &str, feed: &Feed<'_>, key: usize) -> String {
 
 /// Returns the statement that reads `columns` of the rows whose keys are in the feed. Its result has the row's number
 /// in the feed, then the columns, each in the requested form.
-pub fn read(table: &str, feed: &Feed<'_>, columns: &[(&str, Form)]) -> String {
+pub(crate) fn read(table: &str, feed: &Feed<'_>, columns: &[(&str, Form)]) -> String {
     let all = 0..feed.columns.len();
     format!("select s.ord{} from {} join {table} t on {}", select_list(columns), feed.relation(true), feed.join(all))
 }
@@ -139,7 +139,7 @@ fn select_list(columns: &[(&str, Form)]) -> String {
 /// Returns the statement that finds the existing rows that conflict with rows of the feed on a constraint. Each result
 /// row has the number of the feed's row, then `columns` of the existing row. `elements` are the constraint's
 /// expressions, each with its operator. `within` is the constraint's WHERE condition, if it has one.
-pub fn conflicts(
+pub(crate) fn conflicts(
     table: &str,
     feed: &Feed<'_>,
     elements: &[(String, String)],
@@ -165,7 +165,7 @@ pub fn conflicts(
 }
 
 /// Returns the statement that writes rows into `columns` of a table by COPY.
-pub fn copy(table: &str, columns: &[&str], form: Form) -> String {
+pub(crate) fn copy(table: &str, columns: &[&str], form: Form) -> String {
     let format = match form {
         Form::Binary => "binary",
         Form::Text => "text",
@@ -176,7 +176,7 @@ pub fn copy(table: &str, columns: &[&str], form: Form) -> String {
 /// Raises the commit number in the lane's record by compare-and-set, and writes the lane's positions. Returns one row
 /// if the record has this epoch and the previous commit number; otherwise fails with a division by zero. Parameters:
 /// pipeline, lane, epoch, number, partitions to forget, partitions to write, and their positions.
-pub const ADVANCE: &str = "\
+pub(crate) const ADVANCE: &str = "\
     with cas as (update driftless.lane set number = $4::bigint, refreshed = now() \
         where pipeline = $1::text and lane = $2::int and epoch = $3::bigint and number = $4::bigint - 1 returning 1), \
     gone as (delete from driftless.position \
@@ -187,11 +187,11 @@ pub const ADVANCE: &str = "\
     select 1 / (select count(*) from cas)";
 
 /// Fails with a division by zero if the lane does not have this epoch. Parameters: pipeline, lane, epoch.
-pub const OWNED: &str = "select 1 / (select count(*) from driftless.lane where pipeline = $1::text and lane = $2::int and epoch = $3::bigint)";
+pub(crate) const OWNED: &str = "select 1 / (select count(*) from driftless.lane where pipeline = $1::text and lane = $2::int and epoch = $3::bigint)";
 
 /// Sets sequences to values, within their bounds. Skips a sequence that the destination lacks or the role may not set;
 /// `verify` finds these. Parameters: schemas, names and values.
-pub const SEQUENCES: &str = "\
+pub(crate) const SEQUENCES: &str = "\
     select setval(c.oid::regclass, greatest(least(v, q.seqmax), q.seqmin)) \
     from unnest($1::text[], $2::text[], $3::text[]::bigint[]) as u(schema, name, v) \
     join pg_namespace n on n.nspname = u.schema join pg_class c on c.relnamespace = n.oid and c.relname = u.name \

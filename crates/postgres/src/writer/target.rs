@@ -19,7 +19,7 @@ use crate::shape::{Column, Shape};
 
 /// A column of a table in the destination.
 #[derive(Clone, Debug)]
-pub struct TargetColumn {
+pub(crate) struct TargetColumn {
     /// Name, not quoted.
     pub name: String,
     /// Name, quoted.
@@ -47,7 +47,7 @@ pub struct TargetColumn {
 
 /// A table of the destination.
 #[derive(Debug)]
-pub struct Target {
+pub(crate) struct Target {
     /// The table's name as text, see [`name::text`].
     pub name: String,
     /// The table's qualified and quoted name, for inserts.
@@ -102,7 +102,7 @@ impl Target {
     ///
     /// # Errors
     /// Config for something that is not a table.
-    pub async fn find(session: &Session, schema: &str, name: &str) -> Result<Option<Self>> {
+    pub(crate) async fn find(session: &Session, schema: &str, name: &str) -> Result<Option<Self>> {
         let full = name::text(schema, name);
         let attempt = format!("look up table {full:?} in the destination");
         let broken = |error: tokio_postgres::Error| translate(&error, &attempt);
@@ -140,12 +140,12 @@ impl Target {
     }
 
     /// Returns the column `name`.
-    pub fn column(&self, name: &str) -> Option<&TargetColumn> {
+    pub(crate) fn column(&self, name: &str) -> Option<&TargetColumn> {
         self.columns.iter().find(|existing| existing.name == name)
     }
 
     /// Whether a unique index has exactly the columns `columns`, in any order.
-    pub fn has_key(&self, columns: &[&str]) -> bool {
+    pub(crate) fn has_key(&self, columns: &[&str]) -> bool {
         self.unique
             .iter()
             .any(|index| index.len() == columns.len() && columns.iter().all(|c| index.iter().any(|i| i == c)))
@@ -154,7 +154,7 @@ impl Target {
     /// Lists the reasons why this table cannot take rows of the source's table `shape`. Each reason is a sentence
     /// without its subject, such as `lacks column "a"`. `filled` lists the columns that `shape` lacks and that
     /// driftless fills with a constant: see [`Binding::backfills`].
-    pub fn misfits(&self, shape: &Shape, filled: &[(String, String)]) -> Vec<String> {
+    pub(crate) fn misfits(&self, shape: &Shape, filled: &[(String, String)]) -> Vec<String> {
         let mut out = Vec::new();
         if self.unlogged && !shape.unlogged {
             out.push(format!(
@@ -202,7 +202,7 @@ impl Target {
 ///
 /// # Errors
 /// Config if a table of the stream is unlogged, but the source's table is not.
-pub async fn refuse_unlogged(session: &Session, to: &Destination) -> Result<()> {
+pub(crate) async fn refuse_unlogged(session: &Session, to: &Destination) -> Result<()> {
     let found = session.client.query(UNLOGGED, &[]).await;
     for row in found.map_err(|error| translate(&error, "look for unlogged tables in the destination"))? {
         let (schema, name): (String, String) = (get(&row, 0)?, get(&row, 1)?);
@@ -221,7 +221,7 @@ fn same_type(existing: &TargetColumn, column: &Column) -> bool {
 
 /// Says how rows of a source's table are written to the destination's table.
 #[derive(Debug)]
-pub struct Binding {
+pub(crate) struct Binding {
     /// The source's table.
     pub table: Arc<Table>,
     /// The definition of the source's table.
@@ -246,7 +246,7 @@ impl Binding {
     ///
     /// # Errors
     /// Config if the tables do not fit.
-    pub fn new(
+    pub(crate) fn new(
         table: &Arc<Table>,
         shape: Arc<Shape>,
         target: Arc<Target>,
@@ -263,60 +263,60 @@ impl Binding {
     }
 
     /// Returns the destination's column for column `index` of the source's table.
-    pub fn column(&self, index: usize) -> &TargetColumn {
+    pub(crate) fn column(&self, index: usize) -> &TargetColumn {
         &self.target.columns[self.map[index]]
     }
 
     /// Returns the form of the values in column `index` of the source's table.
-    pub fn form(&self, index: usize) -> Form {
+    pub(crate) fn form(&self, index: usize) -> Form {
         if self.shape.columns[index].binary { Form::Binary } else { Form::Text }
     }
 
     /// Returns the form of the values in column `index` when they come from a key. Teleport's keys are plain bytes,
     /// which is also their binary form.
-    pub fn key_form(&self, index: usize) -> Form {
+    pub(crate) fn key_form(&self, index: usize) -> Form {
         if self.shape.flat_key { Form::Binary } else { self.form(index) }
     }
 
     /// Returns the form (text or binary) of each of `columns`, which are indexes into the source's table. The first
     /// `keys` columns take their values from the row's key.
-    pub fn forms(&self, columns: &[usize], keys: usize) -> Vec<Form> {
+    pub(crate) fn forms(&self, columns: &[usize], keys: usize) -> Vec<Form> {
         let form = |(position, &index)| if position < keys { self.key_form(index) } else { self.form(index) };
         columns.iter().enumerate().map(form).collect()
     }
 
     /// Returns the quoted name and the form of each of `columns` of the source's table, for a select list.
-    pub fn selection(&self, columns: &[usize]) -> Vec<(&str, Form)> {
+    pub(crate) fn selection(&self, columns: &[usize]) -> Vec<(&str, Form)> {
         columns.iter().map(|&index| (&*self.column(index).quoted, self.form(index))).collect()
     }
 
     /// Describes column `index` of the source's table as an input column of a statement, with values in `form`.
-    pub fn feed_column(&self, index: usize, form: Form) -> FeedColumn<'_> {
+    pub(crate) fn feed_column(&self, index: usize, form: Form) -> FeedColumn<'_> {
         let existing = self.column(index);
         FeedColumn { name: &existing.quoted, type_sql: &existing.type_sql, form }
     }
 
     /// Whether array parameters can hold the values of `columns`.
-    pub fn in_arrays(&self, columns: &[usize]) -> bool {
+    pub(crate) fn in_arrays(&self, columns: &[usize]) -> bool {
         // Text values always fit: the server casts each element.
         columns.iter().all(|&index| self.form(index) == Form::Text || self.column(index).in_arrays)
     }
 
     /// Returns the form in which COPY can write rows into the table itself. `None` if the columns have different forms,
     /// or if there are `backfills`.
-    pub fn one_form(&self) -> Option<Form> {
+    pub(crate) fn one_form(&self) -> Option<Form> {
         let first = self.form(0);
         let same = (1..self.map.len()).all(|index| self.form(index) == first);
         (same && self.backfills.is_empty()).then_some(first)
     }
 
     /// Whether inserts must override a GENERATED ALWAYS identity.
-    pub fn overriding(&self) -> bool {
+    pub(crate) fn overriding(&self) -> bool {
         self.map.iter().any(|&index| self.target.columns[index].always)
     }
 
     /// Whether ON CONFLICT can set every column outside the key. It cannot set a GENERATED ALWAYS identity.
-    pub fn updatable(&self) -> bool {
+    pub(crate) fn updatable(&self) -> bool {
         (0..self.map.len()).all(|index| self.shape.key.contains(&index) || !self.column(index).always)
     }
 }

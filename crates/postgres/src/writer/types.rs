@@ -30,7 +30,7 @@ const ATTRIBUTES: &str = "\
 ///
 /// # Errors
 /// Refused if the role may not add them, Config if one of them may have been renamed; also errors of the source.
-pub async fn add_missing(destination: &Destination, changes: &Changes) -> Result<bool> {
+pub(crate) async fn add_missing(destination: &Destination, changes: &Changes) -> Result<bool> {
     let Some(source) = destination.source() else { return Ok(false) };
     let tables = changes.iter().map(|row| row.table).filter(|table| !table.is_pseudo());
     let written: HashSet<&str> = tables.map(|table| table.name.as_str()).collect();

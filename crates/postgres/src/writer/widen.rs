@@ -28,7 +28,12 @@ const THEN: &str = "start again, and run `driftless verify --repair`";
 ///
 /// # Errors
 /// Config if the source may have renamed a column instead of adding one, or if the value for existing rows is unknown.
-pub async fn widen(session: &Session, destination: &Destination, target: &Target, shape: &Arc<Shape>) -> Result<bool> {
+pub(crate) async fn widen(
+    session: &Session,
+    destination: &Destination,
+    target: &Target,
+    shape: &Arc<Shape>,
+) -> Result<bool> {
     let additions = additions(destination, target, shape)?;
     if additions.is_empty() {
         return Ok(false);
@@ -72,7 +77,7 @@ pub async fn widen(session: &Session, destination: &Destination, target: &Target
 ///
 /// # Errors
 /// As [`widen`].
-pub fn additions<'s>(
+pub(crate) fn additions<'s>(
     destination: &Destination,
     target: &Target,
     shape: &'s Shape,
@@ -101,7 +106,7 @@ pub fn additions<'s>(
 ///
 /// # Errors
 /// PositionLost if older rows lack the source's values in these columns.
-pub fn accept(destination: &Destination, target: &Target, shape: &Arc<Shape>) -> Result<()> {
+pub(crate) fn accept(destination: &Destination, target: &Target, shape: &Arc<Shape>) -> Result<()> {
     let Some(before) = destination.fitted(&target.name) else { return Ok(()) };
     let mut added = shape.columns.iter().filter(|column| before.column(&column.name).is_none()).peekable();
     if added.peek().is_none() || !added.all(|column| target.column(&column.name).is_some()) {
@@ -122,7 +127,7 @@ pub fn accept(destination: &Destination, target: &Target, shape: &Arc<Shape>) ->
 
 /// Lists the new columns in which the destination's older rows may lack the source's value. A column is new if the
 /// source's definition `shape` has it, and the earlier definition `before` does not.
-pub fn unfilled(target: &Target, shape: &Shape, before: &Shape) -> Vec<String> {
+pub(crate) fn unfilled(target: &Target, shape: &Shape, before: &Shape) -> Vec<String> {
     let is_unfilled = |column: &&Column| {
         let differs = |existing: &TargetColumn| older(column, shape, Some(before)) != Some(existing.older.as_deref());
         before.column(&column.name).is_none() && target.column(&column.name).is_some_and(differs)
@@ -139,7 +144,7 @@ fn missing<'s>(target: &Target, shape: &'s Shape) -> Vec<&'s Column> {
 ///
 /// `before` is the source's definition at the last time that the two tables matched. An extra column of the destination
 /// suggests a rename only if `before` has that column too.
-pub fn renamed(target: &Target, shape: &Shape, before: Option<&Shape>) -> Option<String> {
+pub(crate) fn renamed(target: &Target, shape: &Shape, before: Option<&Shape>) -> Option<String> {
     let missing = missing(target, shape);
     let computed = |name: &str| shape.generated.iter().any(|generated| generated.column.name == name);
     let is_left = |existing: &&TargetColumn| {
@@ -196,7 +201,7 @@ fn add(table: &str, column: &Column, older: Option<&str>) -> String {
 /// Returns the columns that the current definition `latest` has and the old definition `shape` lacks. Each entry is the
 /// quoted name, and the SQL value to write for rows that still arrive in the old definition. Leaves out a column that
 /// the destination lacks, or whose value is unknown. Lists a NULL value only for a nullable column with a default.
-pub fn backfills(target: &Target, shape: &Shape, latest: &Shape) -> Vec<(String, String)> {
+pub(crate) fn backfills(target: &Target, shape: &Shape, latest: &Shape) -> Vec<(String, String)> {
     let mut out = Vec::new();
     for column in latest.columns.iter().filter(|column| shape.column(&column.name).is_none()) {
         let Some(existing) = target.column(&column.name) else { continue };

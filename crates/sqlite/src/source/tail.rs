@@ -18,7 +18,7 @@ use crate::source::SourceHandle;
 use crate::source::follow::Feed;
 
 /// Delivers the changes of a SQLite backend. A separate thread reads them from the file.
-pub struct SqliteTail {
+pub(crate) struct SqliteTail {
     pool: Pool,
     empty: Sender<Batch>,
     filled: mpsc::Receiver<Result<Batch>>,

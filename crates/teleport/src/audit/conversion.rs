@@ -51,7 +51,7 @@ impl Conversion {
     ///
     /// # Errors
     /// None in practice: a malformed event is left out, so that it cannot stop the stream.
-    pub fn edit(&self, row: Row<'_>, now: Micros, draft: &mut Draft) -> Result<Edit> {
+    pub(crate) fn edit(&self, row: Row<'_>, now: Micros, draft: &mut Draft) -> Result<Edit> {
         if row.op != Op::Put || row.table.name != self.source.table().name {
             return Ok(Edit::LeaveOut);
         }

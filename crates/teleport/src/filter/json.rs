@@ -24,14 +24,14 @@ const DEPTH_MAX: usize = 128;
 
 /// The text is not one JSON value, or is nested too deeply. This error never quotes the text, which may be secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NotJson;
+pub(crate) struct NotJson;
 
 /// Appends `text` to `out`, with the field at `path` set to the JSON text `with`, or removed if `with` is `None`.
 /// Returns whether the field exists. If it does not, the caller must ignore the appended text.
 ///
 /// # Errors
 /// [`NotJson`], if `text` is not one complete JSON value, or is nested too deeply.
-pub fn set(text: &[u8], path: &[String], with: Option<&str>, out: &mut Vec<u8>) -> Result<bool, NotJson> {
+pub(crate) fn set(text: &[u8], path: &[String], with: Option<&str>, out: &mut Vec<u8>) -> Result<bool, NotJson> {
     let whole: &RawValue = serde_json::from_slice(text).map_err(|_| NotJson)?;
     Setter { with, out }.value(whole, path, DEPTH_MAX)
 }

@@ -6,7 +6,7 @@
 
 /// A table of prefixes, each with a value.
 #[derive(Clone, Debug)]
-pub struct Prefixes<T> {
+pub(crate) struct Prefixes<T> {
     entries: Vec<Entry<T>>,
 }
 
@@ -20,7 +20,7 @@ struct Entry<T> {
 
 impl<T> Prefixes<T> {
     /// Creates a table of the prefixes in `all`. If two are equal, only one of them can be found.
-    pub fn new(all: impl IntoIterator<Item = (Vec<u8>, T)>) -> Self {
+    pub(crate) fn new(all: impl IntoIterator<Item = (Vec<u8>, T)>) -> Self {
         let mut entries: Vec<Entry<T>> =
             all.into_iter().map(|(prefix, value)| Entry { prefix, within: None, value }).collect();
         entries.sort_by(|a, b| a.prefix.cmp(&b.prefix));
@@ -35,7 +35,7 @@ impl<T> Prefixes<T> {
     }
 
     /// Returns the prefixes with which `key` begins, with their lengths and values, the longest first.
-    pub fn of<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = (usize, &'a T)> {
+    pub(crate) fn of<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = (usize, &'a T)> {
         let last = self.entries.partition_point(|entry| entry.prefix.as_slice() <= key).checked_sub(1);
         let up = move |entry: &&'a Entry<T>| entry.within.map(|outer| &self.entries[outer]);
         std::iter::successors(last.map(|last| &self.entries[last]), up)
@@ -44,12 +44,12 @@ impl<T> Prefixes<T> {
     }
 
     /// Returns the length and the value of the longest prefix with which `key` begins.
-    pub fn longest(&self, key: &[u8]) -> Option<(usize, &T)> {
+    pub(crate) fn longest(&self, key: &[u8]) -> Option<(usize, &T)> {
         self.of(key).next()
     }
 
     /// Returns whether the table is empty.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 }

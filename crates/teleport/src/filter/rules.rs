@@ -13,7 +13,7 @@ use super::classes::{self, Class};
 
 /// The key prefix of Teleport's internal locks. They are never replicated, because a lock that one cluster holds must
 /// not block the other cluster.
-pub const NEVER: &str = ".locks/";
+pub(crate) const NEVER: &str = ".locks/";
 
 /// The filter rules of a stream: which items are left out, renamed or masked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
