@@ -131,7 +131,7 @@ fn describe() {
     describe_counter!(names::WATCHES_LOST, Unit::Count, "Watches of an etcd source that were lost and renewed");
     describe_gauge!(names::LEASES_OVERDUE, Unit::Count, "Leases of an etcd source that were not read again in time");
     describe_gauge!(names::SHARDS_READ, Unit::Count, "Shards of a DynamoDB source that driftless reads");
-    describe_counter!(names::STREAM_REFUSED, Unit::Count, "Requests to a DynamoDB pipeline that were throttled");
+    describe_counter!(names::STREAM_REFUSED, Unit::Count, "Requests to a DynamoDB stream that were throttled");
     describe_counter!(names::LISTINGS, Unit::Count, "Successful full listings of objects");
     describe_gauge!(names::REWRITTEN, Unit::Count, "Objects overwritten at the source, possibly by a forgery");
     describe_gauge!(names::READY, "1 if /readyz answers 200 for the pipeline");

@@ -60,6 +60,7 @@ fn from_json(answer: &Value) -> Result<Checkpoint> {
 
 #[cfg(test)]
 mod tests {
+    use driftless_core::model::PartitionId;
     use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
     use tokio::net::UnixListener;
 

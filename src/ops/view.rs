@@ -60,7 +60,7 @@ impl From<&Status> for State {
         match status.phase {
             // While the destination is away, no session asks the source.
             Phase::CatchingUp | Phase::Following if !status.stall.is_zero() => Self::DestinationStalled,
-            Phase::CatchingUp | Phase::Following if !status.silence.is_zero() => Self::SourceSilent,
+            Phase::Starting | Phase::CatchingUp | Phase::Following if !status.silence.is_zero() => Self::SourceSilent,
             phase => phase.into(),
         }
     }

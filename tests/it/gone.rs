@@ -185,27 +185,33 @@ fn promote_does_not_wait_for_a_silent_dynamodb() {
     promote_does_not_wait(&dynamodb(), true);
 }
 
+fn outage(region: &Region, has_journal: bool) {
+    let folder = tempfile::tempdir().unwrap();
+    let (sink, name) = (SqliteDb::at(folder.path()), format!("outage-{}", region.hint));
+    let (site, running) = following(&name, &region.src, &sink, has_journal, "retry=50ms,linger=100ms,watch=2s");
+    let epoch = || sink.query("select max(epoch) from driftless_lane").parse::<u64>().unwrap();
+    let before = epoch();
+    region.way.set(Weather::Cut);
+    // The log has the first failures, and then every twelfth.
+    site.wait("a dozen attempts have failed", PATIENCE, || site.log().matches("was interrupted").count() >= 5);
+    assert!(epoch() <= before + 2, "{}", site.log());
+    region.way.set(Weather::Fair);
+    (region.write)();
+    site.wait("the replica follows again", PATIENCE, || {
+        sink.query("select count(*) from kv where key like '/late/%'") == region.late.to_string()
+    });
+    assert!(running.stop(PATIENCE).success(), "{}", site.log());
+}
+
 #[test]
 fn retries_during_an_outage_do_not_raise_the_epoch() {
-    let outage = |region: Region, has_journal| {
-        let folder = tempfile::tempdir().unwrap();
-        let (sink, name) = (SqliteDb::at(folder.path()), format!("outage-{}", region.hint));
-        let (site, running) = following(&name, &region.src, &sink, has_journal, "retry=50ms,linger=100ms,watch=2s");
-        let epoch = || sink.query("select max(epoch) from driftless_lane").parse::<u64>().unwrap();
-        let before = epoch();
-        region.way.set(Weather::Cut);
-        // The log has the first failures, and then every twelfth.
-        site.wait("a dozen attempts have failed", PATIENCE, || site.log().matches("was interrupted").count() >= 5);
-        assert!(epoch() <= before + 2, "{}", site.log());
-        region.way.set(Weather::Fair);
-        (region.write)();
-        site.wait("the replica follows again", PATIENCE, || {
-            sink.query("select count(*) from kv where key like '/late/%'") == region.late.to_string()
-        });
-        assert!(running.stop(PATIENCE).success(), "{}", site.log());
-    };
-    outage(postgresql(), false);
-    outage(etcd(), true);
+    outage(&postgresql(), false);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn retries_behind_a_journal_do_not_raise_the_epoch() {
+    outage(&etcd(), true);
 }
 
 /// The packets to a source are dropped; a SQLite file, which has none, is locked. `promote` comes at ten moments.

@@ -179,6 +179,16 @@ fn a_complete_copy_is_recognized_without_source_and_process() {
     assert!(reason.contains("the source did not answer: no answer within 1 s"), "{reason}");
 }
 
+#[test]
+fn a_process_that_starts_during_an_outage_calls_the_source_silent() {
+    let Case { way, site, running, _folder, .. } = Case::begin("restarted", "");
+    assert!(running.stop(PATIENCE).success());
+    way.set(Weather::Cut);
+    site.timing("silence=1s");
+    let _running = site.start("run", &[]);
+    site.until("the state names the outage", PATIENCE, |status| status["state"] == "source_silent");
+}
+
 /// An operator may stop a process whose destination is down, because the source keeps the missing changes.
 #[test]
 fn a_stop_while_the_destination_is_down_loses_nothing() {

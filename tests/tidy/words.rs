@@ -122,6 +122,19 @@ fn no_unfinished_code_or_disabled_tests() {
     report(findings);
 }
 
+#[test]
+fn core_and_engine_name_no_product() {
+    let mut findings = Vec::new();
+    for file in files(&["crates/core/src", "crates/engine/src"], ".rs") {
+        let text = file.text.to_lowercase();
+        let named = ["teleport", "dynamodb", "etcd", "kafka", "postgres", "sqlite"]
+            .into_iter()
+            .filter(|name| text.contains(name));
+        findings.extend(named.map(|name| format!("{}: names {name}", file.path)));
+    }
+    report(findings);
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

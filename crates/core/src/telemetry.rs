@@ -57,7 +57,7 @@ pub mod names {
     /// Shards of a source that are being read.
     pub const SHARDS_READ: &str = "driftless_shards_read";
     /// Requests that a change stream refused because a shard got too many of them.
-    pub const STREAM_REFUSED: &str = "driftless_pipeline_refused_total";
+    pub const STREAM_REFUSED: &str = "driftless_stream_refused_total";
     /// Full listings of a pipeline's objects that have succeeded.
     pub const LISTINGS: &str = "driftless_listings_total";
     /// Objects, such as session recordings, that were overwritten at the source. Counted by the last full listing.

@@ -95,21 +95,16 @@ impl<'a> ClaimedLanes<'a> {
     ) -> Result<(ClaimedLanes<'a>, Vec<Checkpoint>)> {
         let foreign = is_foreign(pipeline, record.as_ref()).await?;
         let settings = &pipeline.settings;
-        let scope = Scope {
-            lanes: pipeline.unless_stopped(Box::pin(preflight::lanes(pipeline, record.as_ref()))).await?,
-            ..settings.scope.clone()
-        };
+        let lanes = pipeline.unless_stopped(Box::pin(preflight::lanes(pipeline, record.as_ref()))).await?;
+        let scope = Scope { lanes, ..settings.scope.clone() };
         let (signals, periods) = (Signals::new(pipeline.stop.clone()), pipeline.settings.timing.periods);
         let pool = Pool::for_memory(settings.memory);
         let (mut claimed, is_shared) = (Vec::new(), foreign || settings.mode == Mode::Overlay);
         for lane in 0..scope.lanes {
             let seen_epoch = record.as_ref().map(|r| r.lanes.get(usize::from(lane)).map_or(0, |lane| lane.epoch));
             let (id, owner, scope) = (settings.id.clone(), settings.owner.clone(), scope.clone());
-            let lanes = record
-                .as_ref()
-                .filter(|r| r.owner != settings.owner && !settings.permissions.takeover)
-                .map(|r| &r.lanes);
-            let seen_commit = lanes.and_then(|lanes| lanes.get(usize::from(lane))).map(|lane| lane.number);
+            let of_other = record.as_ref().filter(|r| r.owner != settings.owner && !settings.permissions.takeover);
+            let seen_commit = of_other.and_then(|r| r.lanes.get(usize::from(lane))).map(|lane| lane.number);
             let claim = Claim { pipeline: id, lane, owner, scope, seen_epoch, seen_commit, foreign: is_shared };
             claimed.push(waiting("the destination to record the new owner", pipeline.sink.claim(&claim)).await?);
         }

@@ -102,6 +102,7 @@ async fn sit_out(claimed: &mut ClaimedLanes<'_>, error: Error, failures: u32) ->
     if !claimed.idle(is_away).await? {
         return Err(error);
     }
+    pipeline.status.lag().unanswered(pipeline.clock.now());
     report::attempt_ended(pipeline.settings.id.as_str(), &error, failures, pause);
     claimed.idle(pipeline.clock.sleep(pause)).await
 }

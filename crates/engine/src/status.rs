@@ -223,6 +223,11 @@ struct Head {
 const HEADS_MAX: usize = 4096;
 
 impl Lag {
+    /// Records that a request for the head has failed. If the source has never answered, its silence counts from `now`.
+    pub(crate) fn unanswered(&mut self, now: Duration) {
+        self.asked.get_or_insert(now);
+    }
+
     /// Records a new head, which was requested at `asked` and arrived at `now`.
     pub fn head(&mut self, asked: Duration, now: Duration, head: Checkpoint, limit: Duration) {
         // If the source was silent, its changes may be as old as the last answered request. Count the lag from then.

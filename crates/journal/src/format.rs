@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! folder  = <sequence of its first frame, 20 digits>.segment*
-//!           mark  lock  <name>.reader*           see `point`, `files`, `cursors`
+//!           mark  lock  <name>.reader*           see `durable_offset`, `files`, `cursors`
 //! segment = head frame*                          little endian throughout
 //! head    = "driftjnl"                           8
 //!           u16 version = 1                      2

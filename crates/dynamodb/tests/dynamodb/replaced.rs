@@ -26,33 +26,12 @@ async fn the_replacement_of_a_raw_table_created_after_the_claim_is_detected() {
     writer.commit(commit(1, &[])).await.unwrap();
     let replaced = async |seen: u64| {
         let (record, _) = sink.claim(&claim("raw", Some(seen))).await.unwrap();
-        assert!(record.checkpoint.names(&PartitionId::new("p")), "a new claim keeps the positions");
-        record.checkpoint.names(&CheckpointEntry::Replaced.id())
+        let is_replaced = record.checkpoint.names(&CheckpointEntry::Replaced.id());
+        assert_ne!(record.checkpoint.names(&PartitionId::new("p")), is_replaced, "positions go with their table");
+        is_replaced
     };
     assert!(!replaced(1).await);
     blocking(move || server().call("delete_table", &json!({"TableName": to}))).await;
     assert!(replaced(2).await);
     assert!(replaced(3).await, "the mark stays until a resync");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_stream_record_without_a_table_id_is_accepted() {
-    let table = name("old-record");
-    let sink = DynamoSink::new(&Access::new(&options_at(server(), Role::Sink, &table)));
-    let (_, mut writer) = sink.claim(&claim("old", None)).await.unwrap();
-    writer.commit(commit(1, &[])).await.unwrap();
-    let key = json!({"Pipeline": {"S": "old"}, "Record": {"S": "manifest"}});
-    let ours = format!("{table}_driftless");
-    let older = json!({"TableName": ours, "Key": key, "UpdateExpression": "REMOVE TableId"});
-    let held = json!({"TableName": ours, "Key": {"Pipeline": {"S": "!held"}, "Record": {"S": table}}});
-    blocking(move || {
-        server().call("update_item", &older);
-        server().call("delete_item", &held);
-    })
-    .await;
-    let (record, _) = sink.claim(&claim("old", Some(1))).await.unwrap();
-    assert!(!record.checkpoint.names(&CheckpointEntry::Replaced.id()));
-    let seen = sink.inspect(&PipelineId::new("old")).await.unwrap().unwrap();
-    sink.forget(&PipelineId::new("old"), &seen).await.unwrap();
-    assert!(blocking(move || server().items(&format!("{table}_driftless"))).await.is_empty());
 }

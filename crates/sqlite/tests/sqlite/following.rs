@@ -213,7 +213,7 @@ fn rows_changed_by_hand_without_an_event_are_a_gap() {
         let backend = Lite::teleport("delete");
         if is_idle {
             // The file was a copy once. A failover has emptied the records of its stream.
-            backend.sql("create table driftless_lane (stream text)");
+            backend.sql("create table driftless_lane (pipeline text)");
         }
         runtime().block_on(async {
             let source = source(&backend);
