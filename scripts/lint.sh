@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Checks formatting, then runs clippy with warnings as errors: on everything with all features. With the argument
-# "features" it runs clippy on the product with no feature and with each one alone instead.
+# "features" it runs clippy on the product with no feature and with each one alone instead, and then `cargo doc`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -26,3 +26,5 @@ clippy --package driftless --no-default-features
 for feature in $(sed -n 's/^default = \[\(.*\)\]/\1/p' Cargo.toml | tr -d '",'); do
   clippy --package driftless --no-default-features --features "$feature"
 done
+echo "cargo doc"
+RUSTDOCFLAGS="-D warnings" cargo doc --locked --quiet --workspace --no-deps --all-features

@@ -12,7 +12,7 @@
 //! needs the value too, because its copy of the row may already have expired (decision 0015).
 //!
 //! A key expires with its lease, and etcd tells only the whole seconds that a lease has left. So an expiry time here is
-//! up to three seconds late, never early. Two expiry times count as equal if they differ by at most [`SLACK`].
+//! up to three seconds late, never early. Two expiry times count as equal if they differ by at most `SLACK`.
 //!
 //! etcd does not let a client choose a revision. If the destination's backend can store revisions, it gets etcd's
 //! revision as decimal text, as Teleport shows it. A comparison of two etcd clusters ignores revisions. Pure.
@@ -106,7 +106,7 @@ pub fn same(source: &[u8], sink: &[u8]) -> Result<bool> {
     Ok(source.value == sink.value && near(nanos(source.expires), nanos(sink.expires), renewal_slack(source.granted)))
 }
 
-/// Returns whether two expiry times, in nanoseconds, are equal within [`SLACK`]. `sink` may also be earlier than
+/// Returns whether two expiry times, in nanoseconds, are equal within `SLACK`. `sink` may also be earlier than
 /// `source` by another `max_lag`. `None` means "never expires", and equals only `None`.
 pub fn near(source: Option<i128>, sink: Option<i128>, max_lag: i128) -> bool {
     match (source, sink) {

@@ -202,7 +202,7 @@ impl Reader {
     /// # Errors
     /// Corrupt, with segment, offset and sequence, when data is damaged or missing. The batch is then useless, and each
     /// later call fails again. PositionLost, when retention removed the next frame. A reader from
-    /// [`Reader::at_checkpoint`] also returns PositionLost when a partition does not continue from the consumer's
+    /// `Reader::at_checkpoint` also returns PositionLost when a partition does not continue from the consumer's
     /// checkpoint.
     pub fn next(&mut self, batch: &mut Batch, fill: usize, through: u64) -> Result<Fetched> {
         if let Some(sticky_error) = &self.sticky_error {

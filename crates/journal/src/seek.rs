@@ -268,7 +268,7 @@ pub type Alias = (PartitionId, Position, Position);
 /// the first resume point after each position, or at the latest after the frame `through`.
 ///
 /// # Errors
-/// As [`Reader::at_checkpoint`].
+/// As `Reader::at_checkpoint`.
 pub fn aliases(disk: &Arc<dyn Disk>, keys: &Keys, from: &Checkpoint, through: u64) -> Result<Vec<Alias>> {
     let boundary = |position: &Position| position.boundary().map(Position::at);
     let mut open: Vec<(PartitionId, Position, Option<Position>)> = Vec::new();

@@ -23,7 +23,7 @@ impl TableName {
         Self { schema: schema.into(), name: name.into() }
     }
 
-    /// Returns the name as text, see [`text`].
+    /// Returns the name as text, see `text`.
     pub fn text(&self) -> String {
         text(&self.schema, &self.name)
     }
@@ -35,7 +35,7 @@ impl fmt::Display for TableName {
     }
 }
 
-/// Parses the output of [`text`]. The error is `()`, so the caller must write the message.
+/// Parses the output of `text`. The error is `()`, so the caller must write the message.
 impl FromStr for TableName {
     type Err = ();
 

@@ -343,7 +343,7 @@ impl Shape {
     }
 
     /// Returns the [`Table`] that has this shape. Its name is empty in the Teleport layout, otherwise
-    /// [`Shape::full_name`].
+    /// `Shape::full_name`.
     pub fn table(&self) -> Arc<Table> {
         let name = if self.flat_key { String::new() } else { self.full_name() };
         Arc::new(Table { name, shape: self.encode() })

@@ -2,8 +2,8 @@
 //!
 //! Teleport passes times to its SQLite driver, which writes TEXT in UTC: `YYYY-MM-DD HH:MM:SS[.fraction]+00:00`. The
 //! fraction has up to nine digits, without trailing zeros, and is left out if it is 0. Teleport compares these texts
-//! byte by byte, so [`format`] writes exactly this form. [`parse`] also takes the other forms that the driver reads (no
-//! fraction or seconds, `T`, `Z`, no zone, another zone), because older files contain them. [`from_integer`] reads
+//! byte by byte, so `format` writes exactly this form. [`parse`] also takes the other forms that the driver reads (no
+//! fraction or seconds, `T`, `Z`, no zone, another zone), because older files contain them. `from_integer` reads
 //! whole numbers. Times are nanoseconds since the Unix epoch.
 
 use jiff::SignedDuration;

@@ -1,7 +1,7 @@
 //! Converts rows between two backends.
 //!
 //! A row's *body* holds everything but its key, as bytes. If source and sink have the same backend, bodies are copied
-//! unchanged. Otherwise a body is first converted to an [`Item`], the form that all backends share.
+//! unchanged. Otherwise a body is first converted to an `Item`, the form that all backends share.
 //!
 //! How a row of the source is compared with a row of the sink:
 //! - *Expiry* is compared in the coarser unit of the two sides. An expiry time is rounded up to that unit, never

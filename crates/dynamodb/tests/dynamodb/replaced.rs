@@ -1,6 +1,6 @@
 //! A claim notices that the destination table is no longer the one that its record describes.
 
-use driftless_core::model::{CheckpointEntry, Layout, PartitionId, PipelineId};
+use driftless_core::model::{CheckpointEntry, Layout, PartitionId};
 use driftless_core::sink::Sink as _;
 use driftless_core::store::Store as _;
 use driftless_dynamodb::{Access, DynamoSink, DynamoStore, Role};

@@ -8,7 +8,7 @@
 //!   After a restart, the lane drops each change that it has already committed.
 //!
 //! While the sink is busy, the lane collects arriving changes for the next commit. So commits grow when the sink is the
-//! slower side, and stay small when it is not. [`take`] decides where a commit ends.
+//! slower side, and stay small when it is not. `take` decides where a commit ends.
 
 pub(crate) mod coalesce;
 pub mod host;

@@ -1,7 +1,7 @@
 //! Runs one lane: sends its commits to the sink and reports its progress. Each key belongs to one lane, which writes
 //! all changes of that key.
 //!
-//! Each lane has a thread of its own ([`run_on_thread`]). So a busy lane or a blocking sink never delays the runtime
+//! Each lane has a thread of its own (`run_on_thread`). So a busy lane or a blocking sink never delays the runtime
 //! that reads the source. The simulation drives the same [`Runner`] step by step instead.
 
 use std::collections::VecDeque;

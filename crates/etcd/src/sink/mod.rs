@@ -2,7 +2,7 @@
 //! [`driftless_core::conditional`] decides how a record must change.
 //!
 //! Nothing is created before the first claim: a prefix needs no preparation, and etcd has no tables. A commit writes
-//! data and positions in one transaction; [`super::ledger`] describes the conditions of that transaction. If a source
+//! data and positions in one transaction; `super::ledger` describes the conditions of that transaction. If a source
 //! transaction is larger than the cluster accepts, several commits write it, each with its position.
 
 mod writer;

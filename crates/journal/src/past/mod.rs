@@ -2,7 +2,7 @@
 //! keeps. A [`Span`] is such a range of changes. A [`RecoveryPoint`] is a checkpoint at which no source transaction is
 //! open.
 //!
-//! [`Past`] is a [`Source`] like any other, and [`Pages`] is a [`Store`]. So a pipeline copies them to a destination as
+//! [`Past`] is a [`Source`] like any other, and [`Pages`] is a `Store`. So a pipeline copies them to a destination as
 //! it copies a live source.
 //!
 //! Invariants: a span begins and ends between source transactions. Nothing after a gap or damage is ever returned. A

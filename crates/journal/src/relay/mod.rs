@@ -14,7 +14,7 @@
 //! The [`Source`] that [`Relay::source`] returns has the same positions as the original one. So a stream can continue
 //! from the original source if the journal is lost.
 //!
-//! Invariants: the source discards only the history that [`releases`] allows. A capture continues exactly where the
+//! Invariants: the source discards only the history that `releases` allows. A capture continues exactly where the
 //! journal ends, or the journal records a gap there. A destination that is behind does not slow the others, because it
 //! holds none of their batches.
 //!

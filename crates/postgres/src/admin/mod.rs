@@ -3,9 +3,9 @@
 //! - [`slot`] and [`publication`] create, inspect and drop the replication slot and the publication.
 //! - [`head`] finds the end of the server's log. [`snapshot_position`] finds a position from which the server keeps all
 //!   changes.
-//! - [`database`] creates the database of a destination. [`facts`] reads the properties to compare between two servers.
+//! - `database` creates the database of a destination. `facts` reads the properties to compare between two servers.
 //! - [`prove`] decides whether a stream can continue from a saved position.
-//! - [`check`] runs the preflight checks, and [`unseen`] finds data that is not copied.
+//! - [`check`] runs the preflight checks, and `unseen` finds data that is not copied.
 //!
 //! driftless changes a source only if `manage` allows it. If not, it returns an error with the statement to run.
 

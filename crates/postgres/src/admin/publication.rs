@@ -2,7 +2,7 @@
 //!
 //! If a published table has no replica identity, the source refuses UPDATEs and DELETEs on it. So driftless adds the
 //! tables and checks their identities in one transaction, while the tables are locked. If a table has no identity,
-//! driftless rolls back. [`withdraw_keyless`] removes a table that loses its key later. Invariants: the publication
+//! driftless rolls back. `withdraw_keyless` removes a table that loses its key later. Invariants: the publication
 //! never uses FOR ALL TABLES, IN SCHEMA, row filters or column lists. It publishes the changes of a partition under the
 //! root table's name.
 

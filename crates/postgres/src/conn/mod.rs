@@ -2,7 +2,7 @@
 //!
 //! [`Endpoint`] is the only entry point. It opens two kinds of connection, which share the code up to the login: driver
 //! sessions ([`Endpoint::session`]), and replication connections that bypass the driver ([`Endpoint::replication`]).
-//! [`errors`] translates the errors of the driver and the server.
+//! `errors` translates the errors of the driver and the server.
 
 mod auth;
 mod binding;

@@ -30,7 +30,7 @@ pub type TextRow = Vec<Option<String>>;
 /// Why a command failed.
 #[derive(Debug)]
 pub enum QueryError {
-    /// The server refused the command. The connection can be reused, unless the error is [`ServerError::fatal`].
+    /// The server refused the command. The connection can be reused, unless the error is `ServerError::fatal`.
     Server(ServerError),
     /// The connection failed and cannot be used again.
     Lost(Error),

@@ -18,7 +18,7 @@ const LIFE: Duration = Duration::from_secs(2);
 /// task drops the slot, which closes the idle session.
 type Slot<T> = Mutex<Option<T>>;
 
-/// Caches the most recently opened session for [`LIFE`].
+/// Caches the most recently opened session for `LIFE`.
 pub struct Spare<T>(Mutex<Weak<Slot<T>>>);
 
 /// A session in use. Dropping it closes the session, because a query or a transaction may still be open.

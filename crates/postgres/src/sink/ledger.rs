@@ -7,7 +7,7 @@
 //! | `lane` | lane | epoch, number of the last commit, the server process that may have a commit in flight |
 //! | `position` | lane and partition | the position that the lane has reached, as text |
 //! | `made_table` | table that driftless created | whether its keys and indexes are built |
-//! | `beat` | lane and epoch | keepalives of the owner while no commit lands, see [`super::keepalive`] |
+//! | `beat` | lane and epoch | keepalives of the owner while no commit lands, see `super::keepalive` |
 
 use driftless_core::error::Result;
 use driftless_core::model::{LaneRecord, PartitionId, PipelineId, PipelineRecord};

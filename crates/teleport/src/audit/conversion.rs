@@ -76,7 +76,7 @@ impl Conversion {
     }
 }
 
-/// The rows passed to these methods are already converted, by [`Conversion::edit`].
+/// The rows passed to these methods are already converted, by `Conversion::edit`.
 impl Converter for Conversion {
     fn translate(&self, row: Row<'_>, _: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
         Ok(match (self.left_out(row)?, skipped(row)) {
