@@ -25,6 +25,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use run::{Report, Run};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// LIMIT: seeds of the gate. They find each way to break the engine in `tests/mutants`.
 const GATE: u64 = 100;
 /// LIMIT: fixed seeds of the long tier, those of the gate included.

@@ -58,6 +58,8 @@ pub struct Oracle {
     /// The generation at which the source was restored under its old name. No lane counts as consistent until a later
     /// generation is complete.
     stale: Option<u64>,
+    /// Whether the lanes' checkpoints show a complete replica. `None` after one of them has changed.
+    is_whole: Option<bool>,
     pub trace: bool,
     /// Whether rows change their keys. Then a lane may read a row ahead of the tail, and only the engine knows which
     /// head proves that the tail has caught up. So the oracle trusts the engine's mark.
@@ -90,6 +92,7 @@ impl Oracle {
             meddled: BTreeSet::new(),
             durable: Checkpoint::default(),
             stale: None,
+            is_whole: None,
             trace: false,
             moves: false,
             looks: 0,
@@ -110,6 +113,7 @@ impl Oracle {
         drop(self.sink.landed());
         self.mirror = self.sink.rows().into_iter().map(|((table, key), body)| (self.row(&table, &key), body)).collect();
         self.seen.clear();
+        self.is_whole = None;
         let record = self.sink.record(&self.pipeline);
         for (number, lane) in self.lanes.iter_mut().enumerate() {
             let stands = record.as_ref().and_then(|record| record.lanes.get(number)).cloned().unwrap_or_default();
@@ -237,6 +241,9 @@ impl Oracle {
             }
         }
         lane.passed.merge(&landed.checkpoint);
+        if lane.checkpoint != landed.checkpoint {
+            self.is_whole = None;
+        }
         lane.checkpoint = landed.checkpoint.clone();
         let frontier = Checkpoint::meet(self.lanes.iter().map(|lane| &lane.passed));
         self.durable.merge(&frontier);
@@ -245,23 +252,28 @@ impl Oracle {
 
     /// Finds out which lanes are consistent.
     fn settle(&mut self) {
-        let checkpoints: Vec<_> = self.lanes.iter().map(|lane| lane.checkpoint.clone()).collect();
-        let whole = plan::plan(&checkpoints, &self.extent, false, false) == Plan::Follow;
+        let checkpoints = || self.lanes.iter().map(|lane| &lane.checkpoint);
+        let plan = || plan::plan(&Vec::from_iter(checkpoints().cloned()), &self.extent, false, false);
+        if !*self.is_whole.get_or_insert_with(|| plan() == Plan::Follow) {
+            return self.lanes.iter_mut().for_each(|lane| (lane.settling, lane.consistent) = (None, false));
+        }
         let head = self.world.newest();
         let moves = self.moves;
-        let lineage =
-            |partition: &PartitionId| partition.as_str().rsplit_once('/').map(|(lineage, _)| lineage.to_owned());
+
         let ours = head.iter().next().and_then(|(partition, _)| lineage(partition));
-        let tails = checkpoints.iter().flat_map(Checkpoint::iter).map(|(partition, _)| partition);
+        let tails = checkpoints().flat_map(Checkpoint::iter).map(|(partition, _)| partition);
         let foreign = tails.filter(|partition| !partition.is_engine()).any(|partition| lineage(partition) != ours);
         let stale = foreign || self.stale.is_some_and(|stale| self.generation() <= stale);
         for lane in &mut self.lanes {
-            if !whole || stale {
+            if stale {
                 (lane.settling, lane.consistent) = (None, false);
                 continue;
             }
             let settling = lane.settling.get_or_insert_with(|| head.clone());
-            lane.consistent |= match moves {
+            if lane.consistent {
+                continue;
+            }
+            lane.consistent = match moves {
                 true => lane.checkpoint.names(&CheckpointEntry::Settled(lane.generation).id()),
                 // If the source stops listing a partition before the lane has read its end, that is a gap. The engine
                 // may not have noticed it yet.
@@ -273,6 +285,7 @@ impl Oracle {
     /// Checks P2, P3 and P4 for the keys of a lane.
     fn judge(&mut self, number: usize) -> Result<(), String> {
         let lane = &self.lanes[number];
+        let resyncs = lane.checkpoint.names(&WalkId::Sweep(lane.generation).id());
         self.consistent_looks += u64::from(lane.consistent);
         let (mirror, seen, meddled) = (&self.mirror, &mut self.seen, &mut self.meddled);
         let (router, tables) = (&self.router, &self.tables);
@@ -304,7 +317,6 @@ impl Oracle {
                 // The first copy is complete. A row may be newer than the checkpoint, but not older. During a resync it
                 // may be older, because the walk skips rows that the tail is about to correct.
                 let is_newer = |index| moment(shown(index)) == moment(state);
-                let resyncs = lane.checkpoint.names(&WalkId::Sweep(lane.generation).id());
                 if lane.settling.is_some() && !resyncs && !(due..versions.len() as isize).any(is_newer) {
                     return Err(format!(
                         "P2: {} is {} at {}, older than {}",
@@ -336,6 +348,9 @@ impl Oracle {
     /// P8, and the half of P1 that no repair can restore: the source is never told to forget what is not durable.
     fn released(&self) -> Result<(), String> {
         let Some(released) = self.world.released() else { return Ok(()) };
+        if self.durable.covers(&released) {
+            return Ok(());
+        }
         let mut allowed = self.durable.clone();
         allowed.merge(&self.world.slot_start());
         if allowed.covers(&released) {
@@ -440,4 +455,8 @@ fn tell(landed: &Landed) {
         rows.collect::<Vec<_>>().join(", "),
         landed.checkpoint
     );
+}
+
+fn lineage(partition: &PartitionId) -> Option<&str> {
+    partition.as_str().rsplit_once('/').map(|(lineage, _)| lineage)
 }

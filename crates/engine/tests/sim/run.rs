@@ -294,9 +294,6 @@ impl Run {
 
     /// Checks the processes, the source and the sink.
     pub fn look(&mut self) -> Result<(), String> {
-        let record = self.sink.record(&self.id);
-        let epoch = record.as_ref().and_then(|record| record.lanes.iter().map(|lane| lane.epoch).max());
-        let is_recorded = || record.as_ref().is_some_and(|record| plan::was_consistent(&record.checkpoints()));
         self.oracle.look()?;
         for process in &mut self.processes {
             let told = process.status.update(|status| (status.consistent, status.phase, status.gaps, status.epoch));
@@ -304,16 +301,18 @@ impl Run {
             if consistent && state == Phase::Gap {
                 return Err(format!("P6: process {} reports a consistent replica during a gap", process.pid));
             }
-            let owns = process.fresh && Some(its_epoch) == epoch;
-            let knows_all = !self.oracle.moves && !self.oracle.has_hidden_gap();
-            if consistent && owns && knows_all && !self.oracle.is_consistent() {
+            let record =
+                (consistent && process.fresh && !self.oracle.moves).then(|| self.sink.record(&self.id)).flatten();
+            let owned = record.filter(|record| record.lanes.iter().map(|lane| lane.epoch).max() == Some(its_epoch));
+            if owned.is_some() && !self.oracle.is_consistent() && !self.oracle.has_hidden_gap() {
                 return Err(format!(
                     "process {} reports a consistent replica, but the sink is not consistent",
                     process.pid
                 ));
             }
             // A process that starts without the source has only the record to go by.
-            if consistent && owns && knows_all && !is_recorded() {
+            let lanes = owned.map(|record| Vec::from_iter(record.lanes.into_iter().map(|lane| lane.checkpoint)));
+            if lanes.is_some_and(|lanes| !plan::was_consistent(&lanes)) && !self.oracle.has_hidden_gap() {
                 return Err(format!("process {} reports a consistent replica, but the record does not", process.pid));
             }
             self.report.gaps += gaps - process.gaps;
