@@ -41,6 +41,9 @@ pub(crate) async fn copy(
     let connect = async {
         let sides = waiting("the source and the destination to answer", route.connect());
         of_pipeline(pipeline.name.as_str().into(), sides).await?;
+        if super::status::inspect(&route).await?.is_none() {
+            route.local.forget_complete();
+        }
         route.warn_of_unseen().await;
         pair::warn(&route, Vec::new()).await;
         Result::Ok(())

@@ -61,7 +61,11 @@ pub(crate) async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
         let slot = if others.is_empty() {
             drop_slot(config, route, false).await
         } else {
-            Some(format!("kept the journal and any slot of reader {} for: {}", pipeline.reader, others.join(", ")))
+            Some(format!(
+                "kept the journal and any slot of reader {} for: {}; they go when `forget` names all their pipelines",
+                pipeline.reader,
+                others.join(", ")
+            ))
         };
         let notes = [
             Some(format!("removed its records from {}", route.sink.place)),

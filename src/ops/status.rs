@@ -121,7 +121,7 @@ pub(super) async fn inspect(route: &Route) -> Result<Option<PipelineRecord>> {
     route.sink.sink.inspect(&route.id).await
 }
 
-fn next_step(record: &PipelineRecord, extent: &str) -> Plan {
+pub(super) fn next_step(record: &PipelineRecord, extent: &str) -> Plan {
     let lanes: Vec<Checkpoint> = record.lanes.iter().map(|lane| lane.checkpoint.clone()).collect();
     plan::plan(&lanes, extent, false, record.foreign)
 }

@@ -89,3 +89,57 @@ fn promoted_tables_yield_only_to_their_own_copy() {
     site("tables-back", &src(&next), &dst(&live), "force: true\n").done("clone", &[]);
     assert_eq!((home.run("gate", &[]).code, &*live.run("select id from t order by id")), (Some(1), "1\n3"));
 }
+
+/// A site, and the YAML of a cluster in its folder `src`.
+fn site_with_cluster(name: &str) -> (Site, String) {
+    let site = Site::new(name, "");
+    let src = SqliteDb::create(site.folder().join("src"), &crate::promote::cluster_items()).yaml();
+    (site, src)
+}
+
+#[test]
+fn a_prefix_around_a_promoted_one_is_refused() {
+    let ((site, src), server) = (site_with_cluster("overlap"), driftless_testkit::etcd::sink());
+    let into = |prefix: &str, more: &str| {
+        let dst = format!("{{ type: etcd, peers: ['{}'], insecure: true, prefix: {prefix} }}", server.url());
+        site.configure(&format!("src: {src}\ndst: {dst}\n{more}"));
+    };
+    into("/overlap/", "");
+    site.done("clone", &[]);
+    site.done("promote", &["--servers-stopped"]);
+    let keys = server.dump("/overlap//").len();
+    into("/overlap", "name: other\nforce: true\nprune: true\n");
+    let refused = site.run("clone", &[]);
+    assert!(refused.code == Some(2) && refused.stderr.contains("was promoted"), "{}", refused.stderr);
+    assert!(keys > 0 && server.dump("/overlap//").len() == keys);
+}
+
+/// Only the record of the pipeline that wrote the data says whether it has finished.
+#[test]
+fn a_destination_is_not_promoted_past_the_record_of_another_pipeline() {
+    let (site, src) = site_with_cluster("misnamed");
+    let dst = SqliteDb::at(site.folder().join("dst")).yaml();
+    let named = |name: &str| site.configure(&format!("name: {name}\nsrc: {src}\ndst: {dst}\n"));
+    named("writer");
+    site.done("clone", &[]);
+    std::fs::remove_dir_all(site.folder().join("src")).unwrap();
+    named("other");
+    let refused = site.run("promote", &["--source-lost"]);
+    assert!(refused.code == Some(2) && refused.stderr.contains("pipeline writer"), "{}", refused.stderr);
+    named("writer");
+    site.done("promote", &["--source-lost"]);
+}
+
+#[test]
+fn promote_does_not_wait_for_a_journal_that_cannot_be_applied() {
+    let (site, src) = site_with_cluster("unplaced");
+    site.configure(&format!("src: {src}\ndst: {}\n", SqliteDb::at(site.folder().join("dst")).yaml()));
+    let running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    assert!(running.stop(PATIENCE).success(), "{}", site.log());
+    // `clone` drops the replica's positions.
+    site.done("clone", &[]);
+    std::fs::remove_dir_all(site.folder().join("src")).unwrap();
+    let warnings = site.done("promote", &["--source-lost"])["warnings"].to_string();
+    assert!(warnings.contains("the journal was not applied"), "{warnings}");
+}

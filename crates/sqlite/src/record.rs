@@ -33,7 +33,8 @@ pub(crate) fn inspect(connection: &Connection, pipeline: &PipelineId) -> Result<
 pub(crate) fn claim(connection: &Connection, claim: &Claim) -> Result<LaneRecord> {
     let (attempt, pipeline) = (claim.to_string(), claim.pipeline.as_str());
     let Takeover { record, lane, resets, .. } = admit(connection, claim, &attempt)?;
-    if resets {
+    // An operator may have deleted a damaged manifest, and left its lanes.
+    if resets || inspect(connection, &claim.pipeline)?.is_none() {
         crate::schema::delete_lanes(connection, pipeline).map_err(|error| fault(&attempt, error))?;
     }
     execute(connection, &attempt, "replace into driftless_pipeline values (?1, ?2)", (pipeline, record.manifest()))?;

@@ -7,6 +7,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::Checkpoint;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::Limits;
+use driftless_engine::plan::Plan;
 use driftless_engine::status::{Phase, Status, StatusHandle};
 use tokio_util::sync::CancellationToken;
 
@@ -113,7 +114,18 @@ pub(crate) async fn catch_up(config: &Config, receipts: &mut [Receipt]) -> Resul
             ),
         });
         let route = Route::open(config, pipeline)?;
-        let frontier = status::inspect(&route).await?.map(|record| record.frontier()).unwrap_or_default();
+        let record = status::inspect(&route).await?;
+        let frontier = record.as_ref().map(|record| record.frontier()).unwrap_or_default();
+        let needs_source =
+            record.is_none_or(|record| matches!(status::next_step(&record, &route.scope.extent), Plan::Begin { .. }));
+        if let Some(Goal::Journal(end)) = goals.last_mut()
+            && needs_source
+            && !frontier.covers_open_partitions(end)
+        {
+            *end = Checkpoint::default();
+            let why = "the journal was not applied: the replica has no position in it for these settings";
+            receipt.warnings.push(why.to_owned());
+        }
         // Another `promote` marks the copy before it removes the record, so read them in the opposite order.
         has_everything &= matches!(goals.last(), Some(Goal::Journal(end)) if frontier.covers_open_partitions(end))
             || promotion::read(&route).await?.is_some();

@@ -12,9 +12,9 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use driftless_core::error::{Error, Result};
+use driftless_core::error::{Error, Fault, Result};
 use driftless_core::failpoint;
-use driftless_core::model::{Layout, Micros, PipelineRecord, PromotedRole, Promotion, time};
+use driftless_core::model::{Claim, Layout, Level, Micros, Owner, PipelineRecord, PromotedRole, Promotion, time};
 use driftless_core::timing::wall_clock;
 use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_engine::reason::Reason;
@@ -155,7 +155,10 @@ pub(crate) async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Rece
         Some(record) if was_consistent(&record.frontier()) => {}
         _ if view.was_consistent => {}
         Some(record) if status::is_copied_once(record) => receipt.warnings.extend(is_lost.then(|| STALE.to_owned())),
-        None if is_lost && is_cluster => receipt.warnings.push(STALE.to_owned()),
+        None if is_lost && is_cluster => {
+            receipt.warnings.push(STALE.to_owned());
+            receipt.refusals.extend(other_writer(&route).await?);
+        }
         _ => {
             let why: Reasons = view.reasons.iter().filter(|one| **one != Reason::Incomplete).cloned().collect();
             receipt.refusals.push(format!("the replica is not complete: {why}"));
@@ -191,6 +194,20 @@ pub(crate) async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Rece
     receipt.last_change = complete.map(time);
     receipt.seconds = begun.elapsed().as_secs_f64();
     Ok(receipt)
+}
+
+/// Returns a refusal if another pipeline has its record in the destination. Only that record says whether the data is
+/// complete.
+async fn other_writer(route: &Route) -> Result<Option<String>> {
+    let owner = owner::peek(&route.local).unwrap_or_else(|| Owner("promote".into()));
+    let (pipeline, scope) = (route.id.clone(), route.scope.clone());
+    let claim = Claim { pipeline, lane: 0, owner, scope, seen_epoch: None, seen_commit: None, foreign: false };
+    let refused = match route.sink.sink.preflight(&claim, &[], false).await {
+        Err(error) if error.fault() == Fault::Config => Some(error.to_string()),
+        found => found?.into_iter().find(|finding| finding.level == Level::Error).map(|finding| finding.what),
+    };
+    Ok(refused
+        .map(|why| format!("the destination may be incomplete; if a `restore` was interrupted, run it again ({why})")))
 }
 
 /// Returns a summary of the cluster in the destination. For `layout: raw`, reads nothing and returns an empty summary:

@@ -10,9 +10,9 @@ mod writer;
 use std::sync::Arc;
 
 use driftless_core::conditional::{Claimed, ConditionalSink, Neighbours, Records, StoredPipeline, Target};
-use driftless_core::control::ControlStore;
+use driftless_core::control::{ControlRecord, ControlStore};
 use driftless_core::convert::Largest;
-use driftless_core::error::Result;
+use driftless_core::error::{Error, Fault, Result};
 use driftless_core::ledger::Takeover;
 use driftless_core::model::{Claim, Layout, PipelineId, PipelineRecord, Table, document};
 use driftless_core::sink::Limits;
@@ -60,6 +60,26 @@ impl Prefix {
     pub fn largest(&self) -> Largest {
         self.measured.largest.clone()
     }
+
+    /// Fails if this prefix shares keys with another one that is live, as `/a` does with `/a/`. The guard reads only
+    /// the control record of this prefix.
+    async fn refuse_promoted_overlap(&self) -> Result<()> {
+        let (options, root) = (self.cluster.options(), ledger::control(""));
+        let all = self
+            .cluster
+            .ask("read the control records", |live| live.get(root.clone(), GetOptions::new().with_prefix()));
+        for row in all.await?.0.kvs {
+            let other = String::from_utf8_lossy(&row.key[root.len()..]);
+            if other != options.prefix
+                && overlap(&span(options.layout, &options.prefix), &span(options.layout, &other))
+                && document::decode::<ControlRecord>(&row.value)?.promotion.is_some_and(|promotion| promotion.is_live())
+            {
+                let what = format!("it shares keys with prefix {other:?}, which was promoted; choose another `prefix`");
+                return Err(Error::new(Fault::Live, what).during(format!("write under prefix {:?}", options.prefix)));
+            }
+        }
+        Ok(())
+    }
 }
 
 impl Records for Prefix {
@@ -79,6 +99,7 @@ impl Records for Prefix {
     }
 
     async fn open(&self, create: bool) -> Result<()> {
+        self.refuse_promoted_overlap().await?;
         if create { self.measured.learn(&self.cluster).await } else { Ok(()) }
     }
 
@@ -106,9 +127,7 @@ impl Records for Prefix {
         for row in answer.0.kvs.iter().filter(|row| row.key != ours) {
             let other = PipelineRecord::from_manifest(&row.value).map_err(|error| error.during(attempt))?;
             let layout = if other.scope.layout.starts_with("raw ") { Layout::Raw } else { Layout::Cluster };
-            let there = span(layout, &other.target);
-            let before = |end: &[u8], first: &[u8]| end != b"\0" && end <= first;
-            if !before(&here.1, &there.0) && !before(&there.1, &here.0) {
+            if overlap(&here, &span(layout, &other.target)) {
                 let name = row.key.strip_prefix(&ledger::pipelines()[..]).unwrap_or_default();
                 pipelines
                     .push((percent_encoding::percent_decode(name).decode_utf8_lossy().into_owned(), other.foreign));
@@ -206,6 +225,12 @@ fn claim_txn(
     }
     ops.push(TxnOp::get(lane.all(), Some(GetOptions::new().with_prefix())));
     Ok(Txn::new().when(compares).and_then(ops))
+}
+
+/// Returns whether two results of [`span`] have a key in common.
+fn overlap(one: &(Vec<u8>, Vec<u8>), other: &(Vec<u8>, Vec<u8>)) -> bool {
+    let before = |end: &[u8], first: &[u8]| end != b"\0" && end <= first;
+    !before(&one.1, &other.0) && !before(&other.1, &one.0)
 }
 
 /// Returns the first stored key of a prefix, and the end (exclusive) of its keys.

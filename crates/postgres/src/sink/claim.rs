@@ -164,6 +164,8 @@ async fn under_lock(session: &Session, layout: Layout, claim: &Claim) -> Result<
     if known.is_none() {
         // Of two new pipelines for one table, the second must see the first.
         client.query(LOCK, &[&""]).await.map_err(broken)?;
+        // An operator may have deleted a damaged manifest, and left its lanes.
+        ledger::delete_lanes(client, pipeline).await.map_err(broken)?;
     }
     let takeover = decide(session, layout, claim, known.as_ref()).await?;
     // The previous owner may have opened a new session in the meantime.
