@@ -200,7 +200,8 @@ fn listing_value(listing: &Listing) -> Value {
     };
     let snapshot = |s: &Snapshot| {
         json!({
-            "number": s.id, "first": s.began, "last": s.ended, "begun": commit_time(s.began_at), "ended": commit_time(s.ended_at),
+            "number": s.id, "first": s.began, "last": s.ended,
+            "begun": commit_time(s.began_at), "ended": commit_time(s.ended_at),
         })
     };
     let snapshots = listing.snapshots.as_ref().map(|all| all.iter().map(snapshot).collect::<Vec<_>>());

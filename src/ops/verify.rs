@@ -119,11 +119,15 @@ async fn repair_copy(config: &Config, pipeline: &Pipeline) -> Result<u64> {
     requests.send(asked).await.map_err(|_| Error::bug("cannot ask for a repair"))?;
     let mut running = std::pin::pin!(work.run(&mut repairs));
     let gone = || Error::transient(REPAIR_STOPPED);
-    let tally = tokio::select! {
-            result = &mut running => return Err(result.err().unwrap_or_else(gone)),
-            // If the pipeline drops the request, it is about to end with the reason.
-    answer = answer => match answer { Ok(tally) => tally, Err(_) => { stop.cancel(); return Err(running.await.err().unwrap_or_else(gone)); } },
-        };
+    let answer = tokio::select! {
+        result = &mut running => return Err(result.err().unwrap_or_else(gone)),
+        answer = answer => answer,
+    };
+    // If the pipeline drops the request, it is about to end with the reason.
+    let Ok(tally) = answer else {
+        stop.cancel();
+        return Err(running.await.err().unwrap_or_else(gone));
+    };
     if tally.is_ok() {
         // Wait until the destination has recorded that the copy is complete. If the source is lost, `promote` needs
         // that record.

@@ -254,7 +254,8 @@ impl<'a> ClaimedLanes<'a> {
 
     /// Waits for `other` while the source's stream is closed. The lanes go on showing that their owner is alive.
     pub(crate) async fn idle<T>(&mut self, other: impl Future<Output = T>) -> Result<T> {
-        (self.is_open, self.head) = (false, None);
+        // The error may have ended a repair in the middle of its window.
+        (self.is_open, self.head, self.dispatcher.window) = (false, None, None);
         self.publish(self.pipeline.clock.now());
         tokio::select! {
             biased;

@@ -295,14 +295,13 @@ pub(super) fn seek(bound: &Bound, disk: &Arc<dyn Disk>, keys: &Keys, through: u6
     if matches!(bound, Bound::Time(time) if *time > wall_clock()) {
         return Err(Error::config(format!("{bound} is in the future")));
     }
+    let is_before_journal = || {
+        let Bound::Time(time) = bound else { return Ok(false) };
+        time_range(disk).map(|range| range.is_some_and(|(made, _)| *time < made.as_microsecond()))
+    };
     match find_point(disk, keys, &bound.resolve(disk, keys)?, through) {
         // The journal does not know what happened before it was created.
-        Ok(found)
-            if found.latest.is_none()
-                && matches!(bound, Bound::Time(time) if time_range(disk)?.is_some_and(|(made, _)| *time < made.as_microsecond())) =>
-        {
-            Ok(None)
-        }
+        Ok(found) if found.latest.is_none() && is_before_journal()? => Ok(None),
         Err(error) if error.fault() == Fault::PositionLost => Ok(None),
         found => found.map(Some),
     }

@@ -9,7 +9,6 @@ use std::time::Duration;
 use driftless_core::control::{ControlRecord, ControlStore};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{PromotedRole, Promotion};
-use driftless_core::sink::Sink;
 use driftless_core::source::Fut;
 use driftless_engine::pipeline::Demote;
 use jiff::{SignedDuration, Timestamp};

@@ -62,10 +62,11 @@ pub(crate) async fn lanes(pipeline: &Pipeline, record: Option<&PipelineRecord>) 
         pipeline.source_store.tables().await?;
         refuse_empty_or_other_source(pipeline).await
     };
+    let late = pipeline.clock.sleep(pipeline.settings.timing.limits.facts);
     let fit = tokio::select! {
         biased;
         fit = fit => fit,
-        () = pipeline.clock.sleep(pipeline.settings.timing.limits.facts) => Err(Error::transient("the source is silent")),
+        () = late => Err(Error::transient("the source is silent")),
     };
     report::lane_count(pipeline.settings.id.as_str(), recorded, wanted, fit.as_ref().err());
     Ok(if fit.is_ok() { wanted } else { recorded })

@@ -66,6 +66,12 @@ fn every_seed_keeps_the_promises() {
     }
 }
 
+/// In these, the source goes away during a repair, and the session runs its phases again.
+#[test]
+fn seeds_that_once_failed_keep_the_promises() {
+    simulate(&[5594, 9722, 10701]);
+}
+
 #[test]
 #[ignore = "make test-long"]
 fn more_seeds_and_those_of_the_commit_keep_the_promises() {

@@ -24,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// LIMIT: pause between two checks whether the session is gone.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Ends the sessions that hold the lane's lock.  Skips sessions that driftless' role may not end. Ends no session if
+/// Ends the sessions that hold the lane's lock. Skips sessions that driftless' role may not end. Ends no session if
 /// the lane has a later epoch than the caller. Parameters: pipeline, lane, the caller's epoch.
 const END: &str = "\
     select pg_terminate_backend(a.pid) from pg_stat_activity a join pg_roles r on r.oid = a.usesysid \
