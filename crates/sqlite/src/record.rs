@@ -87,8 +87,10 @@ pub(crate) fn raise_number(
     let before = number.checked_sub(1).ok_or_else(|| bug("commit numbers must start at 1"))?;
     let sql = "update driftless_lane set number = ?4 where pipeline = ?1 and lane = ?2 and epoch = ?3 and number = ?5";
     let values = (pipeline.as_str(), lane, epoch.cast_signed(), number.cast_signed(), before.cast_signed());
-    if execute(connection, &attempt, sql, values)? == 1 {
-        return Ok(CommitState::Next);
+    match execute(connection, &attempt, sql, values) {
+        Ok(1) => return Ok(CommitState::Next),
+        Err(error) if !is_dropped(connection) => return Err(error),
+        _ => {}
     }
     match self::lane(connection, pipeline, lane)? {
         Some(found) if found.epoch == epoch => {
@@ -107,6 +109,11 @@ pub(crate) fn still_ours(connection: &Connection, pipeline: &PipelineId, lane: u
         Some(found) if found.epoch == epoch => Ok(()),
         _ => Err(superseded(&format!("write to lane {lane} of pipeline {pipeline}"))),
     }
+}
+
+/// Whether our tables are gone. They go with the last pipeline, as after `promote`, and its old writer is fenced then.
+fn is_dropped(connection: &Connection) -> bool {
+    matches!(crate::schema::has_ours(connection), Ok(false))
 }
 
 fn superseded(attempt: &str) -> Error {
@@ -141,6 +148,9 @@ pub(crate) fn execute(connection: &Connection, attempt: &str, sql: &str, values:
 
 /// Reads the epoch and the commit number of a lane, without its checkpoint.
 fn lane(connection: &Connection, pipeline: &PipelineId, lane: u16) -> Result<Option<LaneRecord>> {
+    if is_dropped(connection) {
+        return Ok(None);
+    }
     let failed = |error| fault(&format!("read the record of lane {lane} of pipeline {pipeline}"), error);
     let sql = "select epoch, number from driftless_lane where pipeline = ?1 and lane = ?2";
     let found = connection.prepare_cached(sql).map_err(failed)?.query_row((pipeline.as_str(), lane), |row| {

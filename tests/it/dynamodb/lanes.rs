@@ -100,7 +100,7 @@ fn no_key_goes_back_across_kills_and_changes_of_lane_count() {
         running = site.start("run", &[]);
         has(lanes);
     }
-    // After a kill, the lanes have different checkpoints. driftless first brings them to the same one.
+    // After a kill, the lanes have different checkpoints.
     for lanes in [4, 2] {
         written += 80;
         more(written);
@@ -114,7 +114,8 @@ fn no_key_goes_back_across_kills_and_changes_of_lane_count() {
     assert!(running.stop(PATIENCE).success(), "{}", site.log());
     let now = now_us();
     assert!(lines(&source.dump(now)) == sink.dump(now));
-    assert!(!site.log().contains(r#""state":"gap""#), "{}", site.log());
+    // Each change resyncs, but no change of the source is lost.
+    assert!(!site.log().contains("gap:"), "{}", site.log());
     let history = tokio::runtime::Runtime::new().unwrap().block_on(history(&sink));
     let seen = assert_in_order(&history);
     assert!(seen > 50, "the test saw too few versions to prove anything: {seen}");

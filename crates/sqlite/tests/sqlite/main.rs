@@ -376,6 +376,18 @@ fn a_replaced_writer_and_a_stale_claim_are_fenced() {
 }
 
 #[test]
+fn the_writer_of_a_removed_pipeline_is_fenced() {
+    let backend = Lite::missing();
+    runtime().block_on(async {
+        let (sink, claim) = (backend.sink(), claim_of("s", 0, 1, None));
+        let (_, mut writer) = sink.claim(&claim).await.unwrap();
+        writer.commit(commit(1, &[], "10")).await.unwrap();
+        sink.forget(&claim.pipeline, &sink.inspect(&claim.pipeline).await.unwrap().unwrap()).await.unwrap();
+        assert_eq!(writer.commit(commit(2, &[], "20")).await.unwrap_err().fault(), Fault::Fenced);
+    });
+}
+
+#[test]
 fn a_record_beyond_everything_that_was_sent_is_an_error() {
     let backend = Lite::missing();
     runtime().block_on(async {
