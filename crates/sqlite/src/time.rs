@@ -92,17 +92,21 @@ fn time_of_day<'a>(text: &'a str, clock: &mut [i128; 4]) -> Option<&'a str> {
 
 /// Reads a time zone, and returns its seconds east of UTC. An empty text means UTC.
 fn zone(text: &str) -> Option<i128> {
+    // From Teleport 19 on, the driver writes Go's `Time.String`: ` +0000 UTC`, maybe followed by the monotonic clock.
+    let (text, is_named) = text.strip_prefix(' ').map_or((text, false), |rest| (rest, true));
     let sign = match text.as_bytes().first() {
-        None => return Some(0),
-        Some(b'Z') if text.len() == 1 => return Some(0),
+        None if !is_named => return Some(0),
+        Some(b'Z') if text.len() == 1 && !is_named => return Some(0),
         Some(b'+') => 1,
         Some(b'-') => -1,
-        Some(_) => return None,
+        _ => return None,
     };
-    if text.len() != 6 || at(text, 3)? != b':' {
-        return None;
-    }
-    Some(sign * (number(text, 1, 2)? * 3600 + number(text, 4, 2)? * 60))
+    let minutes = match text.get(5..)?.strip_prefix(' ') {
+        Some(name) if is_named && !name.is_empty() => number(text, 3, 2)?,
+        None if !is_named && text.len() == 6 && at(text, 3)? == b':' => number(text, 4, 2)?,
+        _ => return None,
+    };
+    Some(sign * (number(text, 1, 2)? * 3600 + minutes * 60))
 }
 
 fn at(text: &str, index: usize) -> Option<u8> {
