@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use driftless_core::endpoint::{Manage, Settings, Side};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Layout, Slice};
+use driftless_core::model::{Layout, Retention, Slice};
 use driftless_core::yaml::{Secret, Section};
 use driftless_teleport::filter::rules::Rules;
 
@@ -262,6 +262,11 @@ impl Pipeline {
     /// Whether the pipeline copies Teleport's audit events (`layout: audit`). Both sides then have the raw layout.
     pub fn is_audit(&self) -> bool {
         self.src.is_audit()
+    }
+
+    /// Returns the configured retention of audit events in the replica. By default, it is the source's.
+    pub(crate) fn retention(&self) -> Option<Retention> {
+        self.dst.audit_retention().or(self.src.audit_retention())
     }
 
     /// Whether the pipeline reads its source through a journal.

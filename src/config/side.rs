@@ -8,6 +8,7 @@ use driftless_core::endpoint::{Settings, Side};
 use driftless_core::error::Result;
 use driftless_core::model::Dataset;
 use driftless_core::yaml::Section;
+use driftless_teleport::init::{ACTIVE_ACTIVE, NEW_TABLE};
 
 use crate::registry::{HAS_ALL_BACKENDS, Registry};
 
@@ -24,7 +25,21 @@ pub(super) fn read(pipeline: &Section<'_>, side: Side, registry: &Registry) -> R
     let keys = Section::new(pipeline.context, name, node)?;
     let kind = keys.required("type", &types(registry))?;
     // Teleport's `storage:` section also has these keys, and users may copy that section whole.
-    keys.accept(&["audit_events_uri", "audit_sessions_uri", "audit_retention_period"]);
+    keys.accept(&[
+        "audit_events_uri",
+        "audit_sessions_uri",
+        "audit_retention_period",
+        "retention_period",
+        "region",
+        "use_fips_endpoint",
+    ]);
+    keys.accept(NEW_TABLE);
+    if ACTIVE_ACTIVE.contains(&kind.as_str()) {
+        return Err(keys.wrong(
+            "type",
+            format!("is {kind}, which is active in several regions by itself; driftless does not replicate it"),
+        ));
+    }
     if let Some(backend) = registry.find(&kind) {
         let words = [("teleport", Dataset::Cluster), ("raw", Dataset::Raw), ("audit", Dataset::Audit)];
         let dataset = keys.choice("layout", &words)?.unwrap_or_default();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use driftless_core::convert::{Codec, Converter};
 use driftless_core::endpoint::{PipelineOptions, SinkEndpoint, SourceEndpoint, are_mirrored};
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Layout, PipelineId, Scope, Slice, Unseen};
+use driftless_core::model::{Layout, PipelineId, Retention, Scope, Slice, Unseen};
 use driftless_core::source::Source;
 use driftless_core::store::Store;
 use driftless_core::timing::Timing;
@@ -339,7 +339,7 @@ fn conversion(pipeline: &Pipeline) -> Result<Option<Arc<Conversion>>> {
     if !pipeline.is_audit() || source.backend() == sink.backend() {
         return Ok(None);
     }
-    let retention = pipeline.dst.audit_retention();
+    let retention = pipeline.retention().unwrap_or(Retention::USUAL).period();
     Ok(Some(Arc::new(Conversion { source: events(source)?, sink: events(sink)?, retention })))
 }
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use driftless_core::model::Layout;
+use driftless_core::model::{Layout, Retention};
 use driftless_core::timing::Timing;
 
 /// The side of a pipeline that the table is on.
@@ -65,8 +65,8 @@ pub struct Options {
     pub layout: Layout,
     /// Whether the table holds Teleport's audit events. If so, `layout` is raw.
     pub is_audit: bool,
-    /// How long the table keeps an audit event from another backend; `None` for no limit.
-    pub retention: Option<Duration>,
+    /// How long the table keeps an audit event from another backend, if that is configured.
+    pub retention: Option<Retention>,
     /// The name of the checkpoint table. driftless creates it only at a destination.
     pub checkpoints: String,
     /// The AWS region. If `None`, it comes from the environment, the profile or the machine.

@@ -11,15 +11,12 @@ use driftless_core::endpoint::{
     PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
 };
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Dataset, Layout, is_loopback};
+use driftless_core::model::{Dataset, Layout, Retention, is_loopback};
 use driftless_core::yaml::Section;
 use serde_json::Value;
 
 use crate::options::Capacity;
 use crate::{BACKEND, Options, Role, endpoint};
-
-/// Teleport's default for `audit_retention_period`.
-const RETENTION: Duration = Duration::from_secs(365 * 86_400);
 
 pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<dyn Settings>> {
     // driftless ignores these keys: they control Teleport's own poller and cache.
@@ -28,9 +25,7 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
     options.timing = keys.context.timing;
     (options.layout, options.is_audit) = (dataset.layout(), dataset == Dataset::Audit);
     if options.is_audit {
-        // Like Teleport, treat 0s as no limit.
-        let period = keys.duration("audit_retention_period")?.unwrap_or(RETENTION);
-        options.retention = (!period.is_zero()).then_some(period);
+        options.retention = keys.retention()?;
     }
     options.insecure = keys.boolean("insecure")?.unwrap_or(false);
     let some = |key| Ok(keys.text(key)?.filter(|text| !text.is_empty()));
@@ -38,6 +33,12 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
     options.region = some("region")?;
     options.endpoint = address(&keys, "endpoint", options.insecure)?;
     options.streams_endpoint = address(&keys, "streams_endpoint", options.insecure)?;
+    if keys.has_value("use_fips_endpoint") && options.endpoint.is_none() {
+        keys.context.note(
+            keys.line_of("use_fips_endpoint"),
+            "`use_fips_endpoint` is left to Teleport; for FIPS, set `endpoint` and `streams_endpoint`",
+        );
+    }
     options.profile = some("profile")?;
     options.role_arn = some("role_arn")?;
     let (access, secret) = (some("access_key")?, some("secret_key")?);
@@ -48,8 +49,8 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
     let modes = [("", None), ("pay_per_request", Some(false)), ("provisioned", Some(true))];
     options.capacity = Capacity {
         provisioned: keys.choice("billing_mode", &modes)?.flatten(),
-        read: keys.number("read_capacity_units", 1, 1_000_000)?.max(least_read),
-        write: keys.number("write_capacity_units", 1, 1_000_000)?.max(least_write),
+        read: keys.number("read_capacity_units", 0, 1_000_000)?.filter(|units| *units > 0).max(least_read),
+        write: keys.number("write_capacity_units", 0, 1_000_000)?.filter(|units| *units > 0).max(least_write),
     };
     options.recoverable = keys.boolean("continuous_backups")?.unwrap_or(false);
     match (&access, &secret) {
@@ -91,7 +92,7 @@ impl Settings for Options {
         self.is_audit
     }
 
-    fn audit_retention(&self) -> Option<Duration> {
+    fn audit_retention(&self) -> Option<Retention> {
         self.retention
     }
 

@@ -118,6 +118,18 @@ pub(crate) fn after_all(prefix: &[u8]) -> Vec<u8> {
     }
 }
 
+/// Returns whether two results of [`span`] have a key in common.
+pub(crate) fn overlap(one: &(Vec<u8>, Vec<u8>), other: &(Vec<u8>, Vec<u8>)) -> bool {
+    let before = |end: &[u8], first: &[u8]| end != b"\0" && end <= first;
+    !before(&one.1, &other.0) && !before(&other.1, &one.0)
+}
+
+/// Returns the first stored key of a prefix, and the end (exclusive) of its keys.
+pub(crate) fn span(layout: Layout, prefix: &str) -> (Vec<u8>, Vec<u8>) {
+    let keys = Keys::new(layout, prefix.as_bytes());
+    (keys.first(b""), keys.end(b""))
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

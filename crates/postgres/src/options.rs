@@ -6,7 +6,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use driftless_core::model::Layout;
+use driftless_core::model::{Layout, Retention};
 use driftless_core::timing::Timing;
 use driftless_core::yaml::Secret;
 use sha2::{Digest, Sha256};
@@ -45,6 +45,8 @@ pub struct Options {
     pub layout: Layout,
     /// Whether the database holds Teleport's audit events. If so, `layout` is raw and `tables` names the audit tables.
     pub is_audit: bool,
+    /// How long Teleport keeps audit events there, if that is configured.
+    pub retention: Option<Retention>,
     /// Whether other pipelines write to the same tables, each with its own share of the keys. See
     /// [`driftless_core::model::Slice`].
     pub has_siblings: bool,
@@ -81,6 +83,7 @@ impl Options {
             auth_mode: AuthMode::Password,
             layout: Layout::Cluster,
             is_audit: false,
+            retention: None,
             has_siblings: false,
             tables: Vec::new(),
             pipeline: pipeline.into(),

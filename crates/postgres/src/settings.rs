@@ -7,7 +7,7 @@ use driftless_core::endpoint::{
     PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
 };
 use driftless_core::error::Result;
-use driftless_core::model::{Dataset, Layout};
+use driftless_core::model::{Dataset, Layout, Retention};
 use driftless_core::yaml::Section;
 use serde_json::Value;
 
@@ -29,6 +29,8 @@ pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Ar
         "gcp_connection_name",
         "gcp_ip_type",
         "azure_client_id",
+        "client_cert_reload_interval",
+        "changefeed_cert_reload_interval",
     ]);
     let auth_mode = keys.choice("auth_mode", &AUTH_MODES)?.unwrap_or_default();
     let (layout, is_audit) = (dataset.layout(), dataset == Dataset::Audit);
@@ -41,6 +43,9 @@ pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Ar
     options.secrets = [own].into_iter().chain(feed).collect();
     options.tables = if is_audit { audit_tables(&keys)? } else { tables(&keys, layout, side)? };
     (options.auth_mode, options.layout, options.is_audit) = (auth_mode, layout, is_audit);
+    if is_audit {
+        options.retention = keys.retention()?;
+    }
     keys.finish()?;
     Ok(Arc::new(options))
 }
@@ -56,6 +61,14 @@ impl Settings for Options {
 
     fn is_audit(&self) -> bool {
         self.is_audit
+    }
+
+    fn audit_retention(&self) -> Option<Retention> {
+        self.retention
+    }
+
+    fn as_source(&self, source: &dyn Settings) -> Option<Arc<dyn Settings>> {
+        Some(Arc::new(Self { tables: settings_of::<Self>(source)?.tables.clone(), ..self.clone() }))
     }
 
     fn audit_uri(&self) -> Option<String> {

@@ -16,7 +16,7 @@ use crate::{Journal, Options, Sync, endpoint};
 
 pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Arc<dyn Settings>> {
     // driftless ignores these: they control Teleport's own poller and cache.
-    keys.accept(&["buffer_size", "poll_stream_period"]);
+    keys.accept(&["buffer_size", "poll_stream_period", "mirror"]);
     let path = keys.required("path", "the directory that holds sqlite.db, such as /var/lib/teleport/backend")?;
     let mut options = Options::new(path);
     options.timing = keys.context.timing;

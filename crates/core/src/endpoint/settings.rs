@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::convert::columns::Columns;
 use crate::endpoint::{Registration, SinkEndpoint, SourceEndpoint};
 use crate::error::Result;
-use crate::model::{Backend, Layout, Slice};
+use crate::model::{Backend, Layout, Retention, Slice};
 
 /// One of the two sides of a pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,8 +100,14 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
         false
     }
 
-    /// Returns how long the store keeps an audit event, if it stores an expiry with each one.
-    fn audit_retention(&self) -> Option<Duration> {
+    /// Returns how long the backend keeps audit events, if that is configured.
+    fn audit_retention(&self) -> Option<Retention> {
+        None
+    }
+
+    /// Returns these settings of a destination, completed so that it can be the source of what `source` has sent it.
+    /// `None` if they lack nothing.
+    fn as_source(&self, _source: &dyn Settings) -> Option<Arc<dyn Settings>> {
         None
     }
 

@@ -14,6 +14,7 @@ mod item;
 mod loopback;
 mod position;
 mod promotion;
+mod retention;
 mod shown;
 mod slice;
 
@@ -30,5 +31,6 @@ pub use item::{Item, Micros, commit_time, time};
 pub use loopback::is_loopback;
 pub use position::{PartitionId, Position};
 pub use promotion::{PromotedRole, Promotion};
+pub use retention::Retention;
 pub use shown::{family, shown};
 pub use slice::{Assignment, Slice};

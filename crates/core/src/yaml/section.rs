@@ -8,6 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use crate::error::{Error, Result};
+use crate::model::Retention;
 use crate::timing::Timing;
 use crate::yaml::expand::{self, Environment};
 use crate::yaml::secret::Secret;
@@ -217,6 +218,22 @@ impl<'a> Section<'a> {
     /// Reads a duration, such as `10s`.
     pub fn duration(&self, key: &'static str) -> Result<Option<Duration>> {
         self.parsed(key, units::DURATION, |_| false, units::duration)
+    }
+
+    /// Reads `retention_period`.
+    pub fn retention(&self) -> Result<Option<Retention>> {
+        if self.has_value("audit_retention_period") {
+            self.context.note(
+                self.line_of("audit_retention_period"),
+                "`audit_retention_period` has no effect, here or in an auth server; use `retention_period`",
+            );
+        }
+        self.parsed(
+            "retention_period",
+            "a duration such as 8760h or 7y, or `forever`",
+            |value| matches!(value, Value::Int(0)),
+            Retention::parse,
+        )
     }
 
     /// Reads one of the words in `words`, in upper or lower case. Returns the value that `words` gives for the word.

@@ -16,6 +16,7 @@ use driftless_core::model::{Dataset, Layout, is_loopback};
 use driftless_core::yaml::Section;
 use serde_json::Value;
 
+use crate::layout::{overlap, span};
 use crate::{Options, Role, body, endpoint};
 
 /// The settings of one side.
@@ -67,6 +68,11 @@ impl Settings for EtcdSettings {
 
     fn layout(&self) -> Layout {
         self.options.layout
+    }
+
+    fn as_source(&self, source: &dyn Settings) -> Option<Arc<dyn Settings>> {
+        let prefix = self.prefix.clone().or(settings_of::<Self>(source)?.prefix.clone());
+        Some(Arc::new(Self { prefix, ..self.clone() }))
     }
 
     fn columns(&self) -> Option<Arc<dyn Columns>> {
@@ -126,7 +132,7 @@ impl EtcdSettings {
     pub(crate) fn is_apart(&self, other: &Self) -> bool {
         let (ours, theirs) = (self.prefix.as_deref(), other.prefix.as_deref());
         let (ours, theirs) = (ours.or(theirs).unwrap_or_default(), theirs.or(ours).unwrap_or_default());
-        !ours.starts_with(theirs) && !theirs.starts_with(ours)
+        !overlap(&span(self.layout(), ours), &span(other.layout(), theirs))
     }
 }
 
@@ -209,6 +215,12 @@ fn prefix(keys: &Section<'_>, layout: Layout, side: Side) -> Result<Option<Strin
 }
 
 fn dial_timeout(keys: &Section<'_>) -> Result<Option<Duration>> {
+    // Teleport takes a number of nanoseconds, and 0 for its default.
+    if let Ok(Some(nanos)) = keys.number("dial_timeout", 0, i64::MAX)
+        && (nanos == 0 || nanos >= 1_000_000)
+    {
+        return Ok((nanos > 0).then(|| Duration::from_nanos(nanos.unsigned_abs())));
+    }
     match keys.duration("dial_timeout")? {
         Some(Duration::ZERO) => Err(keys.wrong("dial_timeout", "must be longer than 0s")),
         timeout => Ok(timeout),

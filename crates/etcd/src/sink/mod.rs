@@ -21,7 +21,7 @@ use etcd_client::{Compare, CompareOp, DeleteOptions, GetOptions, Txn, TxnOp};
 
 use crate::connect::Cluster;
 use crate::grant::Grants;
-use crate::layout::Keys;
+use crate::layout::{Keys, overlap, span};
 use crate::lease_repair::RepairedTerm;
 use crate::ledger::{
     LaneNames, Names, Own, SLOTS, StoredLane, {self},
@@ -225,18 +225,6 @@ fn claim_txn(
     }
     ops.push(TxnOp::get(lane.all(), Some(GetOptions::new().with_prefix())));
     Ok(Txn::new().when(compares).and_then(ops))
-}
-
-/// Returns whether two results of [`span`] have a key in common.
-fn overlap(one: &(Vec<u8>, Vec<u8>), other: &(Vec<u8>, Vec<u8>)) -> bool {
-    let before = |end: &[u8], first: &[u8]| end != b"\0" && end <= first;
-    !before(&one.1, &other.0) && !before(&other.1, &one.0)
-}
-
-/// Returns the first stored key of a prefix, and the end (exclusive) of its keys.
-fn span(layout: Layout, prefix: &str) -> (Vec<u8>, Vec<u8>) {
-    let keys = Keys::new(layout, prefix.as_bytes());
-    (keys.first(b""), keys.end(b""))
 }
 
 impl ControlStore for Cluster {

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use driftless_core::endpoint::{
-    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits,
+    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
 };
 use driftless_core::error::Result;
 use driftless_core::model::{Dataset, Layout, Slice, is_loopback};
@@ -169,8 +169,9 @@ impl Settings for KafkaSettings {
         std::ptr::addr_eq(self, other)
     }
 
-    fn same_store(&self, _: &dyn Settings) -> Option<&'static str> {
-        None
+    fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
+        // One cluster has many lists of brokers.
+        (self.topic.options.topic == settings_of::<Self>(other)?.topic.options.topic).then_some("topic")
     }
 
     fn traits(&self) -> SourceTraits {

@@ -21,6 +21,8 @@ use driftless_core::error::{Error, Result};
 use driftless_core::yaml::expand::read_text;
 use plan::{Pipeline, Plan, To};
 
+pub use self::store::{ACTIVE_ACTIVE, NEW_TABLE};
+
 /// The format of a file that describes a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Input {

@@ -4,6 +4,7 @@
 
 use driftless_core::error::{Error, Result};
 
+use super::store::ACTIVE_ACTIVE;
 use crate::init::cluster::Cluster;
 use crate::init::keys::Keys;
 use crate::init::store::{NEW_TABLE, Part, RETENTION, Store};
@@ -129,7 +130,11 @@ impl Plan {
             _ => format!("{part} in {}", src.name()),
         };
         if let Store::Unsupported(kind) = src {
-            let why = if kind == "stdout" { "Teleport only prints them" } else { "driftless cannot read that backend" };
+            let why = match kind.as_str() {
+                "stdout" => "Teleport only prints them",
+                kind if ACTIVE_ACTIVE.contains(&kind) => "that backend is active in several regions by itself",
+                _ => "driftless cannot read that backend",
+            };
             return self.not_copied.push(format!("not copied: {what}, because {why}"));
         }
         let mut notes = Vec::new();

@@ -8,7 +8,7 @@ use crate::init::keys::Keys;
 use crate::init::uri::{Uri, decode};
 
 /// The keys of `storage:` that say how to create a DynamoDB table.
-pub(super) const NEW_TABLE: &[&str] = &[
+pub const NEW_TABLE: &[&str] = &[
     "billing_mode",
     "read_capacity_units",
     "write_capacity_units",
@@ -23,7 +23,10 @@ pub(super) const NEW_TABLE: &[&str] = &[
 ];
 
 /// The key that says how long Teleport keeps audit events.
-pub(super) const RETENTION: &str = "audit_retention_period";
+pub(super) const RETENTION: &str = "retention_period";
+
+/// The types of backend that serve several regions at once, and so need no replica.
+pub const ACTIVE_ACTIVE: [&str; 2] = ["cockroachdb", "dsql"];
 
 /// One of the three backends of a cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -151,10 +154,9 @@ impl Store {
 /// Reads a PostgreSQL URI. Teleport's own options are in its fragment, which libpq does not understand.
 fn postgres(mut uri: Uri) -> Store {
     let mut keys = uri.options();
-    if keys.str("disable_cleanup") == Some("true") {
-        keys = keys.set_text(RETENTION, "0s");
-    } else if let Some(period) = keys.get("retention_period").cloned() {
-        keys = keys.set(RETENTION, period);
+    // These are the words that Go reads as true.
+    if matches!(keys.str("disable_cleanup"), Some("1" | "t" | "T" | "true" | "True" | "TRUE")) {
+        keys = keys.set_text(RETENTION, "forever");
     }
     uri.fragment.clear();
     Store::Postgres(keys.set_text("conn_string", uri.to_string()))

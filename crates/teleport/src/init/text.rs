@@ -104,7 +104,7 @@ fn sides(pipeline: &Pipeline) -> [(&'static str, Keys); 2] {
             Store::Objects(uri) => ("objects", Keys::default().set_text("uri", uri.to_string())),
             Store::Athena { .. } | Store::Unsupported(_) => unreachable!("a plan copies only databases and objects"),
         };
-        let keys = in_days(keys);
+
         let head = Keys::default().set_text("type", backend);
         let head = if pipeline.part == Part::State { head } else { head.set_text("layout", pipeline.layout) };
         (side, head.merge(keys))
@@ -118,20 +118,6 @@ fn with_scheme(keys: &Keys) -> Keys {
         Some(host) if !host.contains("://") => keys.clone().set_text("endpoint", format!("https://{host}")),
         _ if is_unencrypted(keys) => keys.clone().set("insecure", Value::Bool(true)),
         _ => keys.clone(),
-    }
-}
-
-/// Converts a retention in years or months to days, as Teleport does. driftless knows neither unit. Also writes `0` as
-/// `0s`, because driftless needs a unit.
-fn in_days(keys: Keys) -> Keys {
-    if keys.str(RETENTION) == Some("0") {
-        return keys.set_text(RETENTION, "0s");
-    }
-    let days =
-        |(unit, days): (&str, u32)| keys.str(RETENTION)?.strip_suffix(unit)?.parse::<u32>().ok()?.checked_mul(days);
-    match [("y", 365), ("mo", 30)].into_iter().find_map(days) {
-        Some(days) => keys.set_text(RETENTION, format!("{days}d")),
-        None => keys,
     }
 }
 
