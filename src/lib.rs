@@ -34,11 +34,14 @@ pub use driftless_sqlite as sqlite;
 pub use tokio_util::sync::CancellationToken;
 
 pub use self::config::{Config, Pipeline};
+pub use self::ops::failback::FailedBack;
 pub use self::ops::failover::Failover;
 pub use self::ops::job::{Job, VerifyOptions};
 pub use self::ops::outcome::{CheckResult, Copied, Verified};
 pub use self::ops::promote::{Objects, Receipt, Source};
 pub use self::ops::reasons::Reasons;
+pub use self::ops::replaced::LostItems;
+pub use self::ops::standby::{Confirmed, Promoted, Step};
 pub use self::ops::view::{State, View};
 pub use self::registry::Registry;
 pub use self::replicator::Replicator;

@@ -8,12 +8,13 @@ use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
-use crate::ops::check;
+use crate::ops::failback::{self, FailedBack};
 use crate::ops::failover::Failover;
 use crate::ops::job::{Job, VerifyOptions};
 use crate::ops::outcome::{CheckResult, Copied, Verified};
 use crate::ops::run::Pipelines;
 use crate::ops::view::View;
+use crate::ops::{check, direction};
 
 /// Checks, copies, runs, verifies and promotes the pipelines of a [`Config`]. Cheap to clone.
 ///
@@ -21,6 +22,9 @@ use crate::ops::view::View;
 /// `metrics`. An error's [`crate::Fault`] says how to react.
 #[derive(Clone, Debug)]
 pub struct Replicator {
+    /// The configuration as it was given.
+    written: Arc<Config>,
+    /// The same in the direction in which the pipelines run.
     config: Arc<Config>,
 }
 
@@ -31,7 +35,18 @@ impl Replicator {
     /// Config, if the configuration contradicts itself.
     pub fn new(mut config: Config) -> Result<Self> {
         config.check()?;
-        Ok(Self { config: Arc::new(config) })
+        let config = Arc::new(config);
+        Ok(Self { written: Arc::clone(&config), config })
+    }
+
+    /// Asks the backends which way the pipelines run, and returns them in that direction. It differs from the
+    /// configuration's after [`Replicator::failback`]. Call it before you check, copy, run or verify.
+    ///
+    /// # Errors
+    /// Config, if a reversed pipeline has got rules that rename, mask or leave out items.
+    pub async fn oriented(&self) -> Result<Self> {
+        let directions = Box::pin(direction::read(&self.written, false)).await;
+        Ok(Self { written: Arc::clone(&self.written), config: Arc::new(direction::apply(&self.written, &directions)?) })
     }
 
     /// Returns the configuration.
@@ -92,12 +107,24 @@ impl Replicator {
         Ok(all)
     }
 
-    /// Finds out what a promotion of all destinations would do. [`Failover::promote`] then does it.
+    /// Finds out what a promotion of all replicas would do. [`Failover::promote`] then does it. With `source_lost`, it
+    /// uses no source, whatever that answers.
     ///
     /// # Errors
-    /// If a destination does not answer. Config, if a cluster would get two live stores, or if a side is a topic.
-    pub async fn prepare_failover(&self) -> Result<Failover> {
-        Box::pin(Failover::prepare(&self.config)).await
+    /// If a replica does not answer. Config, if a cluster would get two live backends.
+    pub async fn prepare_failover(&self, source_lost: bool) -> Result<Failover> {
+        tracing::info!("asking both sides; a silent source takes {} s", self.config.timing.limits.answer.as_secs_f64());
+        let config = direction::apply(&self.written, &Box::pin(direction::read(&self.written, true)).await)?;
+        Box::pin(Failover::prepare(&config, source_lost)).await
+    }
+
+    /// After a promotion, turns the pipelines around, and makes the old backends a complete replica. The next promotion
+    /// goes back. It may be cancelled, and repeated.
+    ///
+    /// # Errors
+    /// Config, if nothing was promoted, or if a pipeline renames or masks. Transient, if a side does not answer.
+    pub async fn failback(&self) -> Result<Vec<FailedBack>> {
+        Box::pin(failback::failback(&self.written)).await
     }
 
     /// Opens all pipelines, ready to run.

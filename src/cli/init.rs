@@ -28,6 +28,7 @@ pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
         to_audit: &options.to_audit,
         to_recordings: options.to_recordings.as_deref(),
         output: options.output.as_deref(),
+        gate_image: options.gate_image.as_deref(),
     };
     let written =
         init::init(&request, || Ok(options.enable_streams || ask_yes_no("--enable-streams", STREAM_QUESTION)?))?;
@@ -39,9 +40,15 @@ pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
         None => printer.text(&written.text)?,
         Some(file) => printer.event(
             "done",
-            &json!({ "file": file, "pipelines": written.pipelines, "warnings": written.warnings }),
+            &json!({ "file": file, "standby": written.standby.as_ref().map(|(file, _)| file.display().to_string()), "pipelines": written.pipelines, "warnings": written.warnings }),
             &format!("wrote {file} with these pipelines: {}\n", written.pipelines.join(", ")),
         )?,
+    }
+    if let Some((file, _)) = written.standby.as_ref().filter(|_| !printer.json) {
+        printer.text(&format!(
+            "wrote {} for the standby's auth servers: your file, with the replica's addresses\n",
+            file.display()
+        ))?;
     }
     if !printer.json {
         let (next, file) =

@@ -18,6 +18,7 @@ mod page;
 mod past;
 mod print;
 mod progress;
+mod receipt;
 mod signals;
 mod telemetry;
 mod user;
@@ -40,6 +41,7 @@ use rustix::process::geteuid;
 use watch::Screen;
 
 use self::telemetry::Format;
+use crate::cli::args::Reverse;
 use crate::config::{self, Config};
 use crate::ops::local::Local;
 use crate::ops::view::Views;
@@ -104,23 +106,25 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
             block_on(check(&Replicator::new(load(&options.target)?)?, options.print_iam, printer))
         }
         Command::Promote(options) => {
-            block_on(failover::promote(&Replicator::new(load(&options.target)?)?, options, printer))
+            let mut config = load(&options.target)?;
+            config.standby.operator_role = options.operator_role.clone().or(config.standby.operator_role);
+            block_on(Box::pin(failover::promote(&Replicator::new(config)?, options, printer)))
+        }
+        Command::Failback(options) => {
+            let permissions = Permissions { replace_copy: options.replace_copy, ..Permissions::default() };
+            let config = Config { permissions, ..require_rows(load(&options.target)?)? };
+            block_on(failover::failback(&Replicator::new(config)?, options.print_iam, printer))
         }
         #[cfg(feature = "sqlite")]
         Command::Drill(options) => {
-            block_on(failover::drill(&require_rows(refuse_topics(load(&options.target)?)?)?, options, printer))
+            block_on(failover::drill(&require_rows(load(&options.target)?.without_captures()?)?, options, printer))
         }
         #[cfg(not(feature = "sqlite"))]
         Command::Drill(_) => Err(Error::config("cannot run a drill: this build lacks the feature `sqlite`")),
         Command::Gate(options) => {
-            block_on(failover::gate(&require_rows(refuse_topics(load(&options.target)?)?)?, options, printer))
+            block_on(failover::gate(&require_rows(load(&options.target)?.without_captures()?)?, options, printer))
         }
-        Command::Reverse(target) => {
-            // Only root may be able to read the file, and to hand the output to the file's owner.
-            let (all, text) = (read(target)?, ops::reverse::reverse(&target.config, &target.pipelines));
-            failover::protect_like(&target.config);
-            block_on(failover::reverse(&refuse_topics(enter(all, target)?)?, text, printer))
-        }
+        Command::Reverse(options) => reverse(options, printer),
         Command::Forget(target) => block_on(failover::forget(&load(target)?, printer)),
         Command::DropSlot(target) => block_on(drop_slot(&require_rows(load(target)?)?, target, printer)),
         Command::Capture(target) => {
@@ -151,6 +155,14 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
     }
 }
 
+fn reverse(Reverse { target, output }: &Reverse, printer: Printer) -> Result<Exit> {
+    let (all, text) = (read(target)?, ops::reverse::reverse(&target.config, &target.pipelines));
+    // Only that thread changes its user: only root may be able to write beside the configuration.
+    let check = || block_on(failover::refuse_replicas(&enter(all, target)?));
+    std::thread::scope(|scope| scope.spawn(check).join()).map_err(|_| Error::bug("cannot ask the destinations"))??;
+    failover::write_like(&target.config, output.as_deref(), &text?, printer).map(|()| Exit::Done)
+}
+
 async fn drop_slot(config: &Config, target: &Target, printer: Printer) -> Result<Exit> {
     let dropped = ops::drop_slot::drop_slot(config, !target.pipelines.is_empty()).await?;
     dropped.iter().try_for_each(|dropped| printer.dropped(dropped))?;
@@ -160,10 +172,10 @@ async fn drop_slot(config: &Config, target: &Target, printer: Printer) -> Result
 /// Prints the findings of `check`. With `print_iam`, prints only the IAM policies.
 async fn check(replicator: &Replicator, print_iam: bool, printer: Printer) -> Result<Exit> {
     if print_iam {
-        ops::check::policies(replicator.config())?.iter().try_for_each(|policy| printer.policy(policy))?;
+        ops::check::policies(&[replicator.config()])?.iter().try_for_each(|policy| printer.policy(policy))?;
         return Ok(Exit::Done);
     }
-    let findings = replicator.check().await;
+    let findings = replicator.oriented().await?.check().await;
     let wrong = findings.iter().any(|finding| finding.severity == Level::Error);
     printer.findings(findings)?;
     Ok(if wrong { Exit::Failed } else { Exit::Done })
@@ -177,12 +189,13 @@ async fn status(replicator: &Replicator) -> (Views, Result<()>) {
         Ok(view) => view.clone(),
         Err(error) => View::new(name, State::Unknown, [Reason::Failed(error.to_string())]),
     };
-    let pipelines = replicator.config().names().into_iter().zip(&results).map(row).collect();
+    let pipelines = View::totals(&replicator.config().names().into_iter().zip(&results).map(row).collect::<Vec<_>>());
     (Views { pipelines }, results.into_iter().try_for_each(|result| result.map(drop)))
 }
 
 /// Shows the status of every pipeline: once, or every second until stopped if `again` is true.
 async fn watch(replicator: &Replicator, again: bool, printer: Printer) -> Result<Exit> {
+    let replicator = &replicator.oriented().await?;
     if !again {
         let (views, known) = status(replicator).await;
         printer.status(&views)?;
@@ -224,11 +237,6 @@ fn require_rows(config: Config) -> Result<Config> {
         )));
     }
     Ok(config)
-}
-
-/// Fails if one of the chosen pipelines writes or reads a topic. The failover commands call it.
-fn refuse_topics(config: Config) -> Result<Config> {
-    config.refuse_topics().map(|()| config)
 }
 
 /// Calls [`read`] and [`enter`].

@@ -85,10 +85,10 @@ impl Printer {
         write(text).map(drop)
     }
 
-    /// Prints the IAM policy of one side.
+    /// Prints the IAM policy of one role.
     pub(crate) fn policy(self, policy: &Policy) -> Result<()> {
         let document = serde_json::to_string_pretty(&policy.policy).unwrap_or_default();
-        self.event("policy", policy, &format!("{} {}:\n{document}\n", policy.name, policy.side))
+        self.event("policy", policy, &format!("{}:\n{document}\n", policy.role))
     }
 
     /// Prints that a replication slot was dropped, or the SQL statement that an administrator must run to drop it.

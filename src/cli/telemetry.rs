@@ -134,5 +134,6 @@ fn describe() {
     describe_counter!(names::STREAM_REFUSED, Unit::Count, "Requests to a DynamoDB stream that were throttled");
     describe_counter!(names::LISTINGS, Unit::Count, "Successful full listings of objects");
     describe_gauge!(names::REWRITTEN, Unit::Count, "Objects overwritten at the source, possibly by a forgery");
+    describe_gauge!(names::DRILL_AGE, Unit::Seconds, "Time since the last drill that passed; NaN if none has");
     describe_gauge!(names::READY, "1 if /readyz answers 200 for the pipeline");
 }

@@ -16,8 +16,11 @@ use crate::cli::{progress, signals};
 use crate::{Replicator, VerifyOptions};
 
 pub(super) async fn run(replicator: &Replicator, options: &Follow, printer: Printer) -> Result<Exit> {
-    let (config, work) = (replicator.config(), replicator.open()?);
     let stopped = signals::listen()?;
+    let Some(replicator) = stopped.run_until_cancelled(replicator.oriented()).await.transpose()? else {
+        return Ok(Exit::Done);
+    };
+    let (config, work) = (replicator.config(), replicator.open()?);
     let shown: Vec<StatusHandle> = work.statuses().iter().map(|(shared, _)| shared.clone()).collect();
     let metrics = telemetry::start_metrics()?;
     tokio::spawn(telemetry::upkeep(metrics.clone()));
@@ -41,6 +44,7 @@ pub(super) async fn run(replicator: &Replicator, options: &Follow, printer: Prin
 
 pub(super) async fn clone(replicator: &Replicator, printer: Printer) -> Result<Exit> {
     let stop = signals::listen()?;
+    let replicator = replicator.oriented().await?;
     // Open all pipelines first, so that a mistake in any of them fails before the first copy starts.
     replicator.open()?;
     for job in replicator.jobs() {
@@ -51,7 +55,7 @@ pub(super) async fn clone(replicator: &Replicator, printer: Printer) -> Result<E
 
 /// Runs the command `verify`.
 pub(super) async fn compare(replicator: &Replicator, options: &Verify, printer: Printer) -> Result<Exit> {
-    let mut exit = Exit::Done;
+    let (replicator, mut exit) = (replicator.oriented().await?, Exit::Done);
     let options = VerifyOptions { repair: options.repair, contents: options.contents, samples: options.show };
     for job in replicator.jobs() {
         let verified = job.verify(options).await?;

@@ -9,6 +9,7 @@ mod objects;
 mod pipeline;
 mod rules;
 mod side;
+mod standby;
 mod timing;
 
 use std::cell::RefCell;
@@ -25,6 +26,7 @@ pub use driftless_teleport::filter::classes::Class;
 pub use driftless_teleport::filter::rules::Rules;
 pub use objects::ObjectPipeline;
 pub use pipeline::{Enabled, Journal, Lanes, Pipeline, Snapshot};
+pub use standby::StandbyConfig;
 
 use crate::registry::Registry;
 
@@ -47,6 +49,8 @@ pub struct Config {
     pub is_listen_chosen: bool,
     /// Notes for the user about the file. They are not errors.
     pub notes: Vec<String>,
+    /// What happens after a promotion.
+    pub standby: StandbyConfig,
     /// What the operator allows for all pipelines. A file cannot set this.
     pub permissions: Permissions,
     /// The periods, and the limits for an answer. The settings of each side hold a copy.
@@ -66,6 +70,7 @@ impl Config {
             listen: Some(SocketAddr::from(([127, 0, 0, 1], 9464))),
             is_listen_chosen: false,
             notes: Vec::new(),
+            standby: StandbyConfig::default(),
             permissions: Permissions::default(),
             timing: Timing::default(),
             unselected: Vec::new(),
@@ -106,14 +111,23 @@ impl Config {
         Ok(())
     }
 
-    /// Fails if a pipeline writes or reads a topic. The failover commands call it.
-    pub(crate) fn refuse_topics(&self) -> Result<()> {
-        let Some(pipeline) = self.pipelines.iter().find(|pipeline| pipeline.has_topic()) else { return Ok(()) };
-        Err(Error::config(format!(
-            "cannot fail over pipeline {}: this command does not support Kafka; choose other pipelines with `-p`, or \
-             follow the steps in docs/kafka.md",
-            Slice::pipeline(&pipeline.name)
-        )))
+    /// Leaves out the pipelines that fill a topic, because no cluster can run on one. The failover commands call it.
+    pub(crate) fn without_captures(&self) -> Result<Self> {
+        let mut config = self.clone();
+        config.unselected.extend(config.pipelines.extract_if(.., |one| one.dst.is_topic()));
+        match (self.pipelines.first(), config.pipelines.is_empty()) {
+            (Some(capture), true) => Err(Error::config(format!(
+                "cannot fail over {}: it fills a topic, and no cluster can run on one; use the pipeline that applies \
+                 the topic to the replica",
+                capture.name
+            ))),
+            _ => Ok(config),
+        }
+    }
+
+    /// Returns the pipelines of each replica: one, or one for each partition of a topic.
+    pub(crate) fn replicas(&self) -> Vec<&[Pipeline]> {
+        self.pipelines.chunk_by(|one, next| Slice::are_siblings(&one.name, &next.name)).collect()
     }
 
     /// Returns this configuration with the permission to take over.
@@ -165,7 +179,23 @@ pub fn parse(file: &str, text: &str, environment: &dyn Environment) -> Result<Co
 /// Like [`parse`], with the backends of `registry`.
 pub fn parse_with(registry: &Registry, file: &str, text: &str, environment: &dyn Environment) -> Result<Config> {
     let timing = timing::read(environment)?;
-    let context = Context { file, environment, notes: RefCell::default(), timing };
+    read(registry, Context { file, is_generated: false, environment, notes: RefCell::default(), timing }, text)
+}
+
+/// Checks a configuration that driftless has generated. `what` names it in errors.
+pub(crate) fn check_generated(what: &str, text: &str) -> Result<()> {
+    let context = Context {
+        file: what,
+        is_generated: true,
+        environment: &Process,
+        notes: RefCell::default(),
+        timing: Timing::default(),
+    };
+    read(&Registry::default(), context, text).map(drop)
+}
+
+fn read(registry: &Registry, context: Context<'_>, text: &str) -> Result<Config> {
+    let Context { file, timing, .. } = context;
     let tree = tree::parse(file, text)?;
     let top = Section::new(&context, "", &tree)?;
     let mut collector = Collector { registry: registry.clone(), ..Collector::default() };
@@ -174,6 +204,7 @@ pub fn parse_with(registry: &Registry, file: &str, text: &str, environment: &dyn
         None => collector.add(&top)?,
         Some(list) => read_pipeline_list(&top, list, &mut collector)?,
     }
+    let standby = standby::read(&top)?;
     top.finish()?;
     let (usual, mut object_pipelines) = (Config::new(collector.pipelines), collector.object_pipelines);
     objects::check_announced_by(file, &object_pipelines, &usual.pipelines)?;
@@ -187,6 +218,7 @@ pub fn parse_with(registry: &Registry, file: &str, text: &str, environment: &dyn
         is_listen_chosen: collector.listen.is_some(),
         listen: collector.listen.unwrap_or(usual.listen),
         notes: context.notes.into_inner(),
+        standby,
         timing,
         ..usual
     };

@@ -25,6 +25,8 @@ pub struct Pipeline {
 
     /// Names of all pipelines in the file with this source, including this one, in the order of the file.
     pub(crate) shares: Vec<String>,
+    /// Whether a failback has swapped the `src` and `dst` of the file.
+    pub(crate) is_reversed: bool,
     /// The name of the source's reader, after which its slot and its journal are named. By default the pipeline's name.
     /// Pipelines with the same source must have the same reader, unless their journals are off.
     pub reader: String,
@@ -222,6 +224,7 @@ impl Pipeline {
             src,
             dst,
             shares: Vec::new(),
+            is_reversed: false,
             reader: name.to_owned(),
             parallel: 4,
             force: false,

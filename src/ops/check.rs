@@ -8,8 +8,6 @@ use driftless_core::guard::Guard as _;
 use driftless_core::model::{Finding, Level, Owner, PipelineRecord, Slice};
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::preflight::{self, refusals};
-use driftless_engine::status::StatusHandle;
-use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, ObjectPipeline, Pipeline, Snapshot};
 use crate::ops::cost::cost;
@@ -17,7 +15,7 @@ use crate::ops::objects::{self, ObjectRoute};
 use crate::ops::outcome::{CheckResult, Policy};
 use crate::ops::route::Route;
 use crate::ops::status::inspect;
-use crate::ops::{owner, pair, shared, work};
+use crate::ops::{owner, pair, shared, standby, work};
 
 /// Returns the findings about a pipeline that copies objects.
 pub(crate) async fn check_objects(config: &Config, pipeline: &ObjectPipeline) -> Vec<CheckResult> {
@@ -60,24 +58,34 @@ pub(crate) fn merged(siblings: Vec<Vec<CheckResult>>) -> Vec<CheckResult> {
     all
 }
 
-/// Returns the minimal IAM policy of each side that has one.
+/// Returns the smallest IAM policy of driftless, and that of the auth servers, for all pipelines of `configs`.
 ///
 /// # Errors
 /// Config, if a pipeline cannot be opened.
-pub(crate) fn policies(config: &Config) -> Result<Vec<Policy>> {
+pub(crate) fn policies(configs: &[&Config]) -> Result<Vec<Policy>> {
     let mut all = Vec::new();
-    // All slices of a pipeline need the same policies.
-    for pipeline in config.pipelines.iter().filter(|one| one.src.slice().is_none_or(|slice| slice.index == 0)) {
-        let route = Route::open(config, pipeline)?;
-        let servers = route.sink.server_policy.clone().filter(|_| route.is_cluster());
-        let policies = [("src", route.source.policy), ("dst", route.sink.policy), ("auth_servers", servers)];
-        for (side, policy) in policies {
-            let side = side.to_owned();
-            all.extend(policy.map(|policy| Policy { name: pipeline.name.clone(), side, policy }));
+    for config in configs {
+        for pipeline in &config.pipelines {
+            let route = Route::open(config, pipeline)?;
+            let servers = route.sink.server_policy.clone().filter(|_| route.is_cluster() || pipeline.is_audit());
+            all.push([route.source.policy, route.sink.policy, servers]);
         }
+        #[cfg(feature = "buckets")]
+        all.extend(config.object_pipelines.iter().map(objects::check::policies));
+        all.push([None, None, config.standby.servers.key_policy()]);
     }
-    all.extend(config.object_pipelines.iter().flat_map(objects::check::policies));
-    Ok(all)
+    let merged = |(role, sides): (&'static str, std::ops::Range<usize>)| {
+        let mut statements = Vec::new();
+        let documents = all.iter().flat_map(|one| &one[sides.clone()]).flatten();
+        for statement in documents.filter_map(|policy| policy["Statement"].as_array()).flatten() {
+            if !statements.contains(&statement) {
+                statements.push(statement);
+            }
+        }
+        (!statements.is_empty())
+            .then(|| Policy { role, policy: serde_json::json!({"Version": "2012-10-17", "Statement": statements}) })
+    };
+    Ok([("driftless", 0..2), ("auth_servers", 2..3)].into_iter().filter_map(merged).collect())
 }
 
 /// Collects the findings of one pipeline.
@@ -150,6 +158,12 @@ impl Findings {
             None => self.check_contents(&route.sink, pipeline).await,
         }
         self.refusals(&route, config, record.as_ref()).await;
+        if pipeline.src.slice().is_none_or(|slice| slice.index == 0) {
+            match Box::pin(standby::review(config, &route)).await {
+                Ok(review) => self.add_all("standby", review.findings),
+                Err(error) => self.error("dst", &error),
+            }
+        }
         for (side, finding) in pair::warnings(&route).await {
             self.add_all(side, vec![finding]);
         }
@@ -172,9 +186,7 @@ impl Findings {
 
     /// Runs the preflight checks of `run` and `clone`, and reports each reason why they would not start.
     async fn refusals(&mut self, route: &Route, config: &Config, record: Option<&PipelineRecord>) {
-        let owner = owner::peek(&route.local).unwrap_or_else(|| Owner("check".into()));
-
-        let pipeline = work::pipeline(route, config, owner, StatusHandle::new(&self.name), CancellationToken::new());
+        let pipeline = work::observer(route, config);
         let found = refusals::refusals(&pipeline, record).await;
         let is_reported = |finding: &Finding| self.list.iter().any(|known| known.what == finding.what);
         let source: Vec<Finding> = found.source.into_iter().filter(|finding| !is_reported(finding)).collect();

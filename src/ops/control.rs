@@ -133,6 +133,12 @@ pub(crate) async fn ask(local: &Local, request: Request, timeout: Duration) -> R
     tokio::time::timeout(timeout, exchange(local, request)).await.map_err(late)?
 }
 
+/// Returns whether a process of this machine runs the pipeline. Asks it nothing.
+pub(crate) async fn is_listening(local: &Local) -> bool {
+    let Ok(reached) = SocketPath::new(local) else { return false };
+    UnixStream::connect(&reached.path).await.is_ok()
+}
+
 /// What is known of the process that runs a pipeline on this machine.
 pub(crate) enum Process {
     /// There is none.

@@ -2,26 +2,29 @@
 //!
 //! 1. Copy the destination into a new SQLite backend on this machine.
 //! 2. Start an auth server on it, and wait for its heartbeat. It listens only on 127.0.0.1.
-//! 3. Check that the server has kept the copied cluster: its name, authorities and users.
+//! 3. Let it sign certificates, and start it again. Check that it has kept the cluster's name, authorities and users.
 //! 4. Stop the server, and remove everything.
 //!
 //! Invariant: source and destination are only read. The scratch copy holds private keys, so it is in the pipeline's own
 //! folder. If a crash leaves it there, the next `drill` or `forget` removes it.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Layout;
+use driftless_core::model::{Layout, Micros};
+use driftless_core::timing::wall_clock;
 use driftless_engine::status::StatusHandle;
 use driftless_teleport::cluster::{self, Contents};
 use driftless_teleport::filter::classes::Class;
+use driftless_teleport::guard::ClusterGuard;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
@@ -30,9 +33,10 @@ use tracing::subscriber::NoSubscriber;
 use crate::config::{Config, Pipeline};
 use crate::ops::copy::copy;
 use crate::ops::local::Local;
-use crate::ops::owner;
 use crate::ops::promote::{self, Receipt};
 use crate::ops::route::Route;
+use crate::ops::standby::isolated;
+use crate::ops::{owner, pins};
 
 /// LIMIT: how long an auth server may take to start. It usually takes a few seconds.
 const TIMEOUT: Duration = Duration::from_secs(3 * 60);
@@ -46,9 +50,6 @@ const SHOWN: usize = 300;
 /// A shell script that runs its arguments as a command, and stops that command when standard input closes. The input is
 /// a pipe from driftless. So the auth server ends when driftless ends, even after `kill -9`.
 const START: &str = r#"exec 3<&0; { read -r _ <&3; kill $$; } & exec "$@" 3<&- </dev/null"#;
-
-/// The only environment variables that the auth server gets. Others could hold passwords, or lead to other systems.
-const ENVIRONMENT: [&str; 2] = ["HOME", "PATH"];
 
 /// The auth server that a rehearsal starts.
 #[derive(Clone, Copy, Debug)]
@@ -86,18 +87,19 @@ pub(crate) struct Rehearsal {
 /// Otherwise the error of the destination.
 pub(crate) async fn drill(
     config: &Config,
-    pipeline: &Pipeline,
+    slices: &[Pipeline],
     program: Program<'_>,
     stop: CancellationToken,
 ) -> Result<Rehearsal> {
-    let begun = Instant::now();
+    let (begun, pipeline) = (Instant::now(), &slices[0]);
+    let state = Local::new(&config.state_dir, &pipeline.name);
     let refused = |why: String| Error::config(format!("cannot rehearse the failover of {}: {why}", pipeline.name));
     if pipeline.dst.layout() != Layout::Cluster {
         return Err(refused(
             "the pipeline copies tables, and `drill` needs the replica of a Teleport cluster".to_owned(),
         ));
     }
-    let version = Command::new(program.teleport).arg("version").stdin(Stdio::null()).output();
+    let version = isolated(program.teleport).arg("version").output();
     version.map_err(|error| {
         refused(format!(
             "{} does not start: {}; install the Teleport version of your cluster here, or name it with `--teleport`",
@@ -105,11 +107,18 @@ pub(crate) async fn drill(
             error.kind()
         ))
     })?;
-    let Receipt { contents, refusals, warnings, .. } = promote::preview(config, pipeline).await?;
+    let Receipt { pipeline: name, contents, refusals, standby_errors, warnings, .. } =
+        promote::examine(config, slices).await?;
     let mut rehearsal = Rehearsal {
-        pipeline: pipeline.name.clone(),
+        pipeline: name,
         passed: false,
-        problems: refusals.into_iter().chain(unusable(&contents)).collect(),
+        problems: refusals
+            .into_iter()
+            .chain(standby_errors)
+            .chain(config.standby.unreadable.clone())
+            .chain(unusable(&contents))
+            .chain(other_pins(&state, &contents))
+            .collect(),
         warnings,
         contents,
         start_seconds: 0.0,
@@ -130,6 +139,10 @@ pub(crate) async fn drill(
         scratch.remove()?;
     }
     rehearsal.passed = rehearsal.problems.is_empty();
+    if rehearsal.passed {
+        pins::save(&state, &rehearsal.contents);
+        state.write(pins::DRILLED, &wall_clock().to_string());
+    }
     rehearsal.seconds = begun.elapsed().as_secs_f64();
     Ok(rehearsal)
 }
@@ -155,7 +168,7 @@ impl Scratch {
         Ok(Self { dir })
     }
 
-    /// Copies the destination of `pipeline` here. Returns a configuration whose source is the scratch copy.
+    /// Copies the destination of `pipeline` here. Returns a configuration whose destination is the scratch copy.
     async fn copy(&self, pipeline: &Pipeline, stop: CancellationToken) -> Result<Config> {
         let side = |name| Arc::new(driftless_sqlite::Options::new(self.dir.join(name)));
         let config = |one| Config { state_dir: self.dir.join("state"), ..Config::new([one]) };
@@ -167,28 +180,60 @@ impl Scratch {
         // Hide the copy's log lines: they name a pipeline `drill` that the operator never configured.
         let copied = copying.with_subscriber(NoSubscriber::default()).await?;
         copied.ok_or_else(stopped)?;
-        Ok(config(Pipeline::new("drill", side("backend"), side("none"))))
+        Ok(filling)
     }
 
     /// Starts an auth server on the scratch copy, and compares the copy's contents before and after the start.
     async fn rehearse(&self, config: &Config, program: Program<'_>, rehearsal: &mut Rehearsal) -> Result<()> {
         let route = Route::open(config, &config.pipelines[0])?;
-        let Some(store) = &route.whole_source else { return Err(Error::bug("cannot open the drill's scratch copy")) };
-        let [bodies, _] = route.codecs.clone();
+        let (store, [_, bodies]) = (&route.whole_sink, route.codecs.clone());
         // Compare with the scratch copy, not the destination: `run` may change the destination at any time.
         let copy = cluster::read(&**store, &*bodies).await?;
-        let begun = Instant::now();
-        let mut server = Server::start(program, &self.dir, &copy.cluster)?;
-        let problem = server.until_ready(&route).await;
-        rehearsal.start_seconds = begun.elapsed().as_secs_f64();
-        drop(server);
-        if let Some(problem) = problem {
-            rehearsal.problems.push(problem);
-            return Ok(());
+        let guard = route.guard().ok_or_else(|| Error::bug("cannot read heartbeats without a guard"))?;
+        for is_restart in [false, true] {
+            let (begun, before) = (Instant::now(), guard.sink_servers().await?);
+            let mut server = Server::start(program, &self.dir, &copy.cluster)?;
+            let mut problem = server.until_ready(&guard, &before).await?;
+            if !is_restart && problem.is_none() {
+                rehearsal.start_seconds = begun.elapsed().as_secs_f64();
+                problem = self.sign(program).await.err();
+            }
+            if let Some(problem) = problem {
+                rehearsal.problems.push(if is_restart { format!("at its second start, {problem}") } else { problem });
+                return Ok(());
+            }
         }
         let running = cluster::read(&**store, &*bodies).await?;
         rehearsal.problems.extend(differences(&copy, &running));
         rehearsal.warnings.extend(created_authorities(&copy, &running));
+        Ok(())
+    }
+
+    /// Lets the running server sign with the host authority and with the user authority. Returns the problem if it
+    /// cannot.
+    async fn sign(&self, program: Program<'_>) -> Result<(), String> {
+        const USER: &str = "kind: role\nversion: v5\nmetadata: {name: driftless-drill}\nspec: {allow: {logins: [driftless-drill]}}\n---\n\
+            kind: user\nversion: v2\nmetadata: {name: driftless-drill}\nspec: {roles: [driftless-drill]}\n";
+        let (tctl, file) = (program.teleport.with_file_name("tctl"), |name| self.dir.join(name));
+        fs::write(file("user.yaml"), USER)
+            .map_err(|error| format!("cannot write to {}: {error}", self.dir.display()))?;
+        // The certificates are real ones, so they name nothing that exists, and expire at once.
+        for (words, name) in [
+            ("create -f", "user.yaml"),
+            ("auth sign --format=openssh --host=driftless-drill.invalid --ttl=1m --out", "host"),
+            ("auth sign --user=driftless-drill --ttl=1m --out", "user"),
+        ] {
+            let mut command = tokio::process::Command::from(isolated(&tctl));
+            // A profile of `tsh` in the home folder would lead `tctl` to the real cluster.
+            command.env("HOME", &self.dir).arg("-c").arg(file("teleport.yaml")).args(words.split(' ')).arg(file(name));
+            let why = match tokio::time::timeout(TIMEOUT, command.kill_on_drop(true).output()).await {
+                Ok(Ok(output)) if output.status.success() && file(name).exists() => continue,
+                Ok(Ok(output)) => last_error(&output.stderr),
+                Ok(Err(error)) => format!("{} does not start: {}", tctl.display(), error.kind()),
+                Err(_) => format!("no answer within {} s", TIMEOUT.as_secs()),
+            };
+            return Err(format!("the auth server has signed no certificate: {why}"));
+        }
         Ok(())
     }
 
@@ -222,45 +267,32 @@ impl Server {
         let (file, log) = (dir.join("teleport.yaml"), dir.join("log"));
         fs::write(&file, settings(dir, &port.to_string(), cluster, program.license)).map_err(failed)?;
         let output = File::create(&log).map_err(failed)?;
-        let mut command = Command::new("sh");
+        let mut command = isolated("sh");
         command.args(["-c", START, "sh"]).arg(program.teleport).args(["start", "-c"]).arg(&file);
-        command.env_clear().envs(ENVIRONMENT.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
+
         // Use a separate process group. Otherwise a closing terminal sends SIGHUP, and Teleport restarts itself.
         command.process_group(0);
         command.stdin(Stdio::piped()).stdout(output.try_clone().map_err(failed)?).stderr(output);
         Ok(Self { process: command.spawn().map_err(failed)?, log })
     }
 
-    /// Waits until the server has written its heartbeat into the source of `route`. Returns the problem if it does not.
-    async fn until_ready(&mut self, route: &Route) -> Option<String> {
-        let begun = Instant::now();
-        let guard = route.guard()?;
+    /// Waits until the server has written a heartbeat that is newer than those `before`. Returns the problem if it does
+    /// not.
+    async fn until_ready(&mut self, guard: &ClusterGuard, before: &BTreeMap<String, Micros>) -> Result<Option<String>> {
+        let (begun, logged) = (Instant::now(), || last_error(&fs::read(&self.log).unwrap_or_default()));
         while begun.elapsed() < TIMEOUT {
-            // An error means that the server has locked its database, so look again.
-            if guard.source_servers().await.is_ok_and(|servers| !servers.is_empty()) {
-                return None;
+            match guard.sink_servers().await {
+                Ok(servers) if servers.iter().any(|(name, until)| before.get(name) < Some(until)) => return Ok(None),
+                Err(error) if !error.fault().is_transient() => return Err(error),
+                // The server may have locked its database.
+                _ => {}
             }
             if let Ok(Some(status)) = self.process.try_wait() {
-                return Some(format!("the auth server ended with {status}: {}", self.last_error()));
+                return Ok(Some(format!("the auth server ended with {status}: {}", logged())));
             }
             tokio::time::sleep(POLL).await;
         }
-        Some(format!("the auth server was not ready after {} s: {}", TIMEOUT.as_secs(), self.last_error()))
-    }
-
-    /// Returns the end of the server's log, from its last error on.
-    fn last_error(&self) -> String {
-        let log = fs::read(&self.log).unwrap_or_default();
-        let log = String::from_utf8_lossy(&log);
-        let log = log.trim_end();
-        let begin = log.rfind("ERROR").or_else(|| log.rfind('\n')).unwrap_or_default();
-        // Leave out line ends and colours.
-        let words = log[begin..].split_whitespace().collect::<Vec<_>>().join(" ");
-        let plain = words.split('\x1b').enumerate().map(|(index, part)| match part.split_once('m') {
-            Some((_, rest)) if index > 0 => rest,
-            _ => part,
-        });
-        plain.flat_map(str::chars).take(SHOWN).collect()
+        Ok(Some(format!("the auth server was not ready after {} s: {}", TIMEOUT.as_secs(), logged())))
     }
 }
 
@@ -300,12 +332,22 @@ fn settings(dir: &Path, address: &str, cluster: &str, license: Option<&Path>) ->
     )
 }
 
-/// Reports the authorities that a drill cannot use, because their keys are in a key management service.
+/// Reports the authorities that a drill cannot use, because their keys are in a key management service. A second auth
+/// server must not get at that: it deletes the keys that it finds unused.
 fn unusable(contents: &Contents) -> Option<String> {
     let kinds = contents.kept_elsewhere();
     (!kinds.is_empty()).then(|| {
         format!("a drill cannot use the private keys of {}: they are in a key management service", kinds.join(", "))
     })
+}
+
+/// Reports the authorities that are not those which the pipeline first saw, nor their successors by a rotation.
+fn other_pins(state: &Local, contents: &Contents) -> Option<String> {
+    let kinds = contents.replaced_since(&pins::known(state)?).join(", ");
+    (!kinds.is_empty()).then(|| format!(
+"these authorities are not those that the pipeline first saw, and no rotation explains it: {kinds}; if you have \
+ replaced them on purpose, remove {}", state.file(pins::PINS).display()
+))
 }
 
 /// Compares the cluster before (`copy`) and after (`running`) the server's start. Returns one sentence per difference.
@@ -314,9 +356,8 @@ fn differences(copy: &Contents, running: &Contents) -> Vec<String> {
     if copy.cluster != running.cluster {
         all.push(format!("the auth server runs the cluster {}, not {}", running.cluster, copy.cluster));
     }
-    let replaced = copy.authorities.iter().filter(|one| !running.authorities.contains(one));
     all.extend(
-        replaced.map(|one| format!("the auth server has changed the {} authority of {}", one.kind, one.cluster)),
+        running.replaced_since(copy).iter().map(|kind| format!("the auth server has changed the {kind} authority")),
     );
     let users = |contents: &Contents| contents.classes.get(Class::Users.name()).copied().unwrap_or_default();
     // Users of a single sign-on expire, so a few may be missing.
@@ -337,4 +378,18 @@ fn created_authorities(copy: &Contents, running: &Contents) -> Option<String> {
             kinds.join(", ")
         )
     })
+}
+
+/// Returns the end of a log, from its last error on.
+fn last_error(log: &[u8]) -> String {
+    let log = String::from_utf8_lossy(log);
+    let log = log.trim_end();
+    let begin = log.rfind("ERROR").or_else(|| log.rfind('\n')).unwrap_or_default();
+    // Leave out line ends and colours.
+    let words = log[begin..].split_whitespace().collect::<Vec<_>>().join(" ");
+    let plain = words.split('\x1b').enumerate().map(|(index, part)| match part.split_once('m') {
+        Some((_, rest)) if index > 0 => rest,
+        _ => part,
+    });
+    plain.flat_map(str::chars).take(SHOWN).collect()
 }

@@ -1,74 +1,120 @@
 //! The promotion of all pipelines of a configuration: first a preview, then the deed.
 
 use driftless_core::error::{Error, Result};
+use driftless_core::model::{Layout, Slice};
 use driftless_engine::admit::Permissions;
 use futures_util::future::{join_all, try_join_all};
 
-use crate::config::Config;
+use crate::config::{Config, Pipeline};
 use crate::ops::objects::{ObjectRoute, once};
-use crate::ops::promote::{self, Receipt};
+use crate::ops::promote::{self, Receipt, Replica};
 use crate::ops::route::Route;
+use crate::ops::standby::Promoted;
 
-/// A promotion that is checked, and has changed nothing yet. Drop it for a dry run.
+/// A promotion that is checked, and has changed nothing yet.
 pub struct Failover {
-    /// Has only the pipelines that copy rows.
     config: Config,
-    /// The receipts of `config`, and then those of `objects`.
-    previews: Vec<Receipt>,
+    replicas: Vec<Replica>,
     /// The pipelines that copy objects, and whether their sides have answered.
     objects: Vec<(ObjectRoute, Result<()>)>,
+    object_previews: Vec<Receipt>,
+    source_lost: bool,
 }
 
 impl Failover {
-    pub(crate) async fn prepare(config: &Config) -> Result<Self> {
-        config.refuse_topics()?;
+    pub(crate) async fn prepare(config: &Config, source_lost: bool) -> Result<Self> {
         // These permissions are for copies. Here they would hide a running server, or let a wrong source in.
-        let config = &Config { permissions: Permissions::default(), ..config.clone() };
-        refuse_conflicts(config).await?;
-        let routes = config.object_pipelines.iter().map(|pipeline| ObjectRoute::open(config, pipeline));
+        let config = Config { permissions: Permissions::default(), ..config.without_captures()? };
+        refuse_conflicts(&config).await?;
+        let routes = config.object_pipelines.iter().map(|pipeline| ObjectRoute::open(&config, pipeline));
         let routes = routes.collect::<Result<Vec<_>>>()?;
-        tracing::info!("asking both sides; a silent source takes {} s", config.timing.limits.answer.as_secs_f64());
-        let (previews, answers) = tokio::join!(
-            try_join_all(config.pipelines.iter().map(|pipeline| Box::pin(promote::preview(config, pipeline)))),
+        let (replicas, answers) = tokio::join!(
+            try_join_all(config.replicas().into_iter().map(|slices| Box::pin(Replica::preview(
+                &config,
+                slices,
+                source_lost
+            )))),
             join_all(routes.iter().map(|route| Box::pin(once::probe(route)))),
         );
-        let (mut previews, objects): (_, Vec<_>) = (previews?, routes.into_iter().zip(answers).collect());
-        previews.extend(promote_objects(&objects, true).await);
-        Ok(Self { config: Config { object_pipelines: Vec::new(), ..config.clone() }, previews, objects })
+        let objects = routes.into_iter().zip(answers).collect();
+        let mut failover = Self { config, replicas: replicas?, objects, object_previews: Vec::new(), source_lost };
+        failover.object_previews = failover.promote_objects(true).await;
+        Ok(failover)
     }
 
     /// Returns what the promotion would do to each pipeline, and what speaks against it.
-    pub fn previews(&self) -> &[Receipt] {
-        &self.previews
+    pub fn previews(&self) -> impl Iterator<Item = &Receipt> {
+        self.replicas.iter().map(|replica| &replica.receipt).chain(&self.object_previews)
     }
 
-    /// Makes the destinations the live stores, and calls `done` with each receipt. Stops a process of this machine that
-    /// runs them. Objects come last, because auth servers can start without them.
+    /// Fails if a preview has a refusal, or needs a permission that is not `confirmed`: [`Permissions::source_lost`],
+    /// [`Permissions::servers_stopped`] or [`Permissions::force`].
     ///
     /// # Errors
-    /// Config, if a preview has a refusal, or needs [`Permissions::source_lost`] or [`Permissions::servers_stopped`] in
-    /// `confirmed`. After any other error, prepare and promote again: every step may be repeated.
+    /// Config, with the first reason and its remedy.
+    pub fn admit(&self, confirmed: Permissions) -> Result<()> {
+        let confirmed = Permissions { source_lost: confirmed.source_lost || self.source_lost, ..confirmed };
+        self.replicas.iter().try_for_each(|replica| replica.admit(confirmed))
+    }
+
+    /// Makes every check of [`Failover::promote`] that needs no write.
+    ///
+    /// # Errors
+    /// The error with which the promotion would fail.
+    pub async fn dry_run(&self, confirmed: Permissions) -> Result<()> {
+        self.admit(confirmed)?;
+        try_join_all(self.replicas.iter().map(|replica| replica.rehearse(&self.config))).await.map(drop)
+    }
+
+    /// Makes the destinations the live backends, and calls `done` with each receipt. Stops a process of this machine
+    /// that runs them. Objects come last, because auth servers can start without them.
+    ///
+    /// # Errors
+    /// Those of [`Failover::admit`]. After any other error, prepare and promote again: every step may be repeated.
     pub async fn promote(
         mut self,
         confirmed: Permissions,
         mut done: impl FnMut(&Receipt) -> Result<()> + Send,
-    ) -> Result<()> {
-        self.previews.truncate(self.config.pipelines.len());
-        Box::pin(promote::promote(self.config, self.previews, confirmed, &mut done)).await?;
-        promote_objects(&self.objects, false).await.iter().try_for_each(done)
+    ) -> Result<Promoted> {
+        self.admit(confirmed)?;
+        Box::pin(promote::promote(&self.config, &mut self.replicas, &mut done)).await?;
+        self.promote_objects(false).await.iter().try_for_each(done)?;
+        Ok(Promoted { config: self.config, replicas: self.replicas })
     }
-}
 
-async fn promote_objects(objects: &[(ObjectRoute, Result<()>)], dry_run: bool) -> Vec<Receipt> {
-    join_all(objects.iter().map(|(route, answer)| Box::pin(once::promote(route, answer, dry_run)))).await
+    async fn promote_objects(&self, dry_run: bool) -> Vec<Receipt> {
+        join_all(
+            self.objects
+                .iter()
+                .map(|(route, answer)| Box::pin(once::promote(route, answer, !self.source_lost, dry_run))),
+        )
+        .await
+    }
 }
 
 /// Fails if promoting the chosen pipelines would give one cluster two live stores. Also fails if a chosen pipeline
 /// shares its destination with a pipeline that was not chosen.
 async fn refuse_conflicts(config: &Config) -> Result<()> {
-    promote::refuse_two_copies_of_a_cluster(config)?;
+    for one in config.pipelines.iter().filter(|one| one.dst.layout() == Layout::Cluster) {
+        let is_twin = |other: &&Pipeline| {
+            Slice::pipeline(&other.name) != Slice::pipeline(&one.name)
+                && (one.shares.contains(&other.name)
+                    || [&other.src, &other.dst].iter().any(|side| one.src.same_store(&***side).is_some()))
+        };
+        if let Some(twin) = config.pipelines.iter().find(is_twin) {
+            return Err(Error::config(format!(
+                "cannot promote {}: {} is another replica of the same cluster, and only one replica may become the \
+                 live backend; choose one with `-p`",
+                one.name, twin.name
+            )));
+        }
+    }
     let place = |route: &Route| (route.sink.place.clone(), route.sink.part.clone());
     for other in &config.unselected {
+        if other.dst.is_topic() {
+            continue;
+        }
+
         let there = Route::open(config, other)?;
         for one in &config.pipelines {
             let refused = |why: &str| Err(Error::config(format!("cannot promote {}: {} {why}", one.name, other.name)));

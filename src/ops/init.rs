@@ -5,7 +5,6 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::yaml::Process;
 use driftless_teleport::init::{Request, Written, configuration};
 
 use crate::config;
@@ -16,15 +15,18 @@ use crate::config;
 /// Those of [`configuration`]. Config, if the file exists.
 pub(crate) fn init(request: &Request<'_>, may_enable_streams: impl FnOnce() -> Result<bool>) -> Result<Written> {
     let written = configuration(request, may_enable_streams)?;
-    config::parse("the new configuration", &written.text, &Process)?;
+    config::check_generated(&format!("a configuration for {}", request.input.1.display()), &written.text)?;
     if let Some(file) = request.output {
         save(file, &written.text)?;
+        if let Some((standby, text)) = &written.standby {
+            save(standby, text).inspect_err(|_| drop(std::fs::remove_file(file)))?;
+        }
     }
     Ok(written)
 }
 
 /// Creates the file with mode 0600. Fails if the file exists.
-fn save(path: &Path, text: &str) -> Result<()> {
+pub(crate) fn save(path: &Path, text: &str) -> Result<std::fs::File> {
     let failed = format!("cannot write {}", path.display());
     let created = std::fs::File::options().write(true).create_new(true).mode(0o600).open(path);
     let mut file = created.map_err(|error| match error.kind() {
@@ -35,5 +37,6 @@ fn save(path: &Path, text: &str) -> Result<()> {
         // Half a file may be a valid configuration that lacks a pipeline.
         drop(std::fs::remove_file(path));
         Error::transient(failed).because(error)
-    })
+    })?;
+    Ok(file)
 }

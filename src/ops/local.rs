@@ -120,7 +120,7 @@ impl Local {
     }
 
     /// Replaces the contents of a file. Ignores errors such as a full disk: nothing depends on these files.
-    fn write(&self, name: &str, text: &str) {
+    pub(super) fn write(&self, name: &str, text: &str) {
         if let Ok(mut file) = self.open(name) {
             // Truncate the file last, so that a crash never leaves it empty.
             file.write_all(text.as_bytes()).and_then(|()| file.set_len(text.len() as u64)).unwrap_or_default();

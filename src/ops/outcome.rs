@@ -67,7 +67,7 @@ pub struct Verified {
 pub struct CheckResult {
     /// Pipeline name.
     pub name: String,
-    /// The side that the finding is about: `src`, `dst` or `journal`. Empty if it is about both sides.
+    /// The side that the finding is about: `src`, `dst`, `journal` or `standby`. Empty if it is about both sides.
     pub side: String,
     /// How bad the finding is.
     pub severity: Level,
@@ -78,14 +78,11 @@ pub struct CheckResult {
     pub advice: String,
 }
 
-/// What `check --print-iam` prints for one side.
+/// What `--print-iam` prints for one role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Policy {
-    /// Pipeline name.
-    pub name: String,
-    /// Who needs the policy. `src` or `dst` means that driftless needs it to access that side. `auth_servers` means
-    /// that the auth servers need it to use the destination after `promote`.
-    pub side: String,
+    /// Who needs the policy: `driftless`, or the `auth_servers` that use the replica after `promote`.
+    pub role: &'static str,
     /// The policy document.
     pub policy: serde_json::Value,
 }

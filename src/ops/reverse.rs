@@ -11,15 +11,10 @@ use driftless_core::yaml::Process;
 use driftless_core::yaml::expand::read_text;
 use driftless_core::yaml::tree::{Key, Node, Value, parse};
 use driftless_core::yaml::write::{line, map};
-use driftless_teleport::filter::classes::Class;
-use driftless_teleport::filter::rules::Rules;
 
 use crate::config::{self, Config, ObjectPipeline, Pipeline};
+use crate::ops::direction;
 
-/// The ending of a reversed pipeline's name. It is removed if that pipeline is reversed again.
-const BACK: &str = "-back";
-/// LIMIT: how many characters of a name are kept before [`BACK`] is appended. A pipeline's name has at most 50.
-const MAX_NAME: usize = 45;
 /// Settings that are valid only in `src`. They stay in `src` when the two sides are swapped.
 const OF_SOURCE: [&str; 1] = ["tables"];
 
@@ -54,7 +49,7 @@ pub(crate) fn reverse(file: &Path, names: &[String]) -> Result<String> {
     } else {
         out.extend(reversed(top));
     }
-    config::parse(&format!("the reverse of {shown}"), &out, &Process)?;
+    config::check_generated(&format!("the reverse of {shown}"), &out)?;
     Ok(out)
 }
 
@@ -66,19 +61,10 @@ fn chosen<'c>(config: &'c Config, names: &[String]) -> Result<Vec<&'c Pipeline>>
     let chosen = config.pipelines.iter().filter(|one| names.is_empty() || names.contains(&one.name));
     let chosen: Vec<&Pipeline> = chosen.collect();
     for one in &chosen {
+        direction::refuse_one_way(one)?;
         let refused = |why: String| Err(Error::config(format!("cannot reverse {}: {why}", one.name)));
-        let Rules { include, exclude, drop, profile, rename, replace } = &one.rules;
-        let one_way =
-            [("profile", profile.is_some()), ("rename", !rename.is_empty()), ("replace", !replace.is_empty())];
-        if let Some((key, _)) = one_way.iter().find(|(_, is_set)| *is_set) {
-            return refused(format!("`{key}` changes the replica, so it must not be copied back over the original"));
-        }
-        if !include.is_empty() || !exclude.is_empty() || drop.iter().any(|class| *class != Class::Presence) {
-            return refused(
-                "`include`, `exclude` or `drop` has kept items out of the replica, so the reversed pipeline would \
-                 delete them from the old backend; to accept that, remove these keys from the file and try again"
-                    .to_owned(),
-            );
+        if one.has_topic() {
+            return refused("a topic has one direction; use `driftless failback`".to_owned());
         }
         let is_other = |name: &&String| **name != one.name && chosen.iter().any(|other| other.name == **name);
         if let Some(other) = one.shares.iter().find(is_other) {
@@ -138,7 +124,7 @@ fn side<'t>(keys: &'t [(Key, Node)], name: &str) -> &'t [(Key, Node)] {
 
 /// Returns the name of a pipeline's reverse.
 fn back_name(name: &str) -> Value {
-    Value::Text(name.strip_suffix(BACK).map_or_else(|| format!("{name:.MAX_NAME$}{BACK}"), str::to_owned))
+    Value::Text(direction::back_name(name))
 }
 
 /// Returns the settings that a reversed pipeline keeps, one per line. `keys` are those of a pipeline, or the defaults
@@ -146,6 +132,8 @@ fn back_name(name: &str) -> Value {
 fn rest(keys: &[(Key, Node)], has_one_lane: bool) -> String {
     let stays = |name: &str| match name {
         "pipelines" | "name" | "reader" | "src" | "dst" | "snapshot" | "announced_by" => false,
+        // These describe the place that the cluster now leaves.
+        "standby" | "on_promote" => false,
         // The reversed pipeline copies the whole cluster, and `replaced.jsonl` saves what only the old store has.
         "include" | "exclude" | "drop" | "profile" | "rename" | "replace" | "force" | "prune" => false,
         "lanes" => !has_one_lane,

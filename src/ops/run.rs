@@ -33,7 +33,8 @@ use crate::ops::promote::promotion;
 use crate::ops::route::{Followed, Route};
 use crate::ops::shared::reader;
 use crate::ops::status::inspect;
-use crate::ops::{control, halt_on, opposite, owner, pair, remote_head, work};
+use crate::ops::view::was_consistent;
+use crate::ops::{control, halt_on, opposite, owner, pair, pins, remote_head, work};
 
 /// LIMIT: while a side is unreachable, driftless logs only one failed attempt out of this many, about one a minute. An
 /// outage of a day must not fill the log.
@@ -72,7 +73,13 @@ impl OpenJob {
         let name = self.status.get().name;
         let ended = of_pipeline(name.as_str().into(), async {
             match self.sides {
-                Sides::Rows(route) => Box::pin(whenever_assigned(config, *route, self.status.clone(), stop)).await,
+                Sides::Rows(route) => {
+                    let watch = Box::pin(pins::watch(&route, self.status.clone()));
+                    tokio::select! {
+                    ended = Box::pin(whenever_assigned(config, *route, self.status.clone(), stop)) => ended,
+                    never = watch => match never {},
+                    }
+                }
                 Sides::Objects(route, announcer) => {
                     Box::pin(objects::run::run(&route, announcer, stop)).await.map_err(|error| error.about(&name))
                 }
@@ -160,6 +167,26 @@ impl Pipelines {
             Sides::Objects(route, _) => route.sides(),
         };
         self.jobs.iter().map(sides).collect()
+    }
+
+    /// Runs the pipelines, if there are any, until `work` is done.
+    ///
+    /// # Errors
+    /// The error of `work`, or of the first pipeline that fails.
+    pub(crate) async fn run_during(self, work: impl Future<Output = Result<()>>) -> Result<()> {
+        let (stop, statuses) = (CancellationToken::new(), self.statuses());
+        let one_ended = async {
+            while statuses.iter().all(|(status, _)| status.get().phase != Phase::Stopped) {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+            Err(Error::transient("a pipeline has stopped; try again"))
+        };
+        let work = async {
+            let _stops = stop.clone().drop_guard();
+            tokio::select! { done = Box::pin(work) => done, ended = one_ended => ended }
+        };
+        let (ran, done) = tokio::join!(Box::pin(self.run(stop.clone())), work);
+        ran.and(done)
     }
 
     /// Runs the pipelines until all have ended. When the last pipeline that copies rows ends, stops the pipelines that
@@ -273,7 +300,11 @@ async fn run_pipeline(config: &Config, route: &mut Route, status: StatusHandle, 
         };
         connected?;
         route.local.save_sides(&route.sides());
-        if inspect(route).await?.is_none() {
+        let is_new = inspect(route).await?.is_none();
+        if is_new || config.permissions.replace_copy {
+            pins::forget(&route.local);
+        }
+        if is_new {
             route.local.forget_complete();
             route.local.save_differences(&route.sides(), None);
         }
@@ -318,10 +349,14 @@ async fn saving_progress<T>(route: &Route, status: &StatusHandle, pipeline: impl
         }
     };
     tokio::select! {
-        biased;
-        result = pipeline => result,
-        never = note => never,
+            biased;
+            result = pipeline => {
+    let status = status.get();
+    status.complete.filter(|_| status.is_settled && was_consistent(&status.frontier)).inspect(|at| route.local.save_complete(*at));
+    result
     }
+    never = note => never,
+        }
 }
 
 /// Asks both sides for their identity.

@@ -27,8 +27,11 @@ const POLL: Duration = Duration::from_millis(250);
 pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<View> {
     let route = Route::open(config, pipeline)?;
     let (state, of_process) = match control::status(&route.local, route.timing.limits.status).await? {
-        // Before its first claim, a process knows less than the destination's records.
-        Process::Answers(view) if view.state == State::Starting && view.epoch == 0 => {
+        // Before its first claim, and of another's partition, a process knows less than the destination's records.
+        Process::Answers(view)
+            if (view.state == State::Starting && view.epoch == 0)
+                || view.reasons.contains(&Reason::AssignedElsewhere) =>
+        {
             (view.state, view.reasons.to_vec())
         }
         Process::Answers(view) => return route.refuse_other_sides().map(|()| *view),
@@ -55,8 +58,12 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
     }
     if let Some(topic) = &route.source.topic {
         view.lag_seconds = view.lag_seconds.map(|lag| lag + topic.delay(wall_clock()).as_secs_f64());
+        if head.is_err() {
+            view.lag_seconds = route.local.complete().map(|at| (wall_clock() - at).max(0) as f64 / 1e6);
+        }
     }
     if let Some(record) = &seen.record
+        && state != State::Passive
         && seen.is_run_elsewhere(&route, route.timing.limits.owner_watch).await?
     {
         view.state = remote_state(record, &route.scope.extent, view.consistent);

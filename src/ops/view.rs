@@ -1,7 +1,9 @@
 //! The status of a pipeline, as `status --json` and `/status.json` show it. Field names are stable, because scripts
 //! read them.
 
-use driftless_core::model::{Checkpoint, Position};
+use std::mem::discriminant;
+
+use driftless_core::model::{Checkpoint, Position, Slice};
 use driftless_core::telemetry::waits;
 use driftless_engine::plan;
 use driftless_engine::reason::Reason;
@@ -113,9 +115,70 @@ pub struct View {
     pub gaps: u64,
     /// Number of changes left out since the process started, because the destination cannot hold their items.
     pub left_out: u64,
+    /// If this is the total of a pipeline that applies a topic: the status of each partition.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub partitions: Vec<View>,
 }
 
 impl View {
+    /// Returns one status for each pipeline: that of a topic's partitions becomes their total. Pure.
+    pub fn totals(all: &[Self]) -> Vec<Self> {
+        let total = |parts: &[Self]| {
+            if parts[0].name == Slice::pipeline(&parts[0].name) { parts[0].clone() } else { Self::total(parts) }
+        };
+        all.chunk_by(|one, next| Slice::are_siblings(&one.name, &next.name)).map(total).collect()
+    }
+
+    fn total(parts: &[Self]) -> Self {
+        const BEST_FIRST: [State; 5] =
+            [State::Following, State::CatchingUp, State::Passive, State::Starting, State::Snapshot];
+        let state = |one: &Self| match one.state {
+            State::Passive | State::Following | State::CatchingUp
+                if one.reasons.iter().any(|why| matches!(why, Reason::SourceFailed(_))) =>
+            {
+                State::SourceSilent
+            }
+            State::Passive if one.reasons.contains(&Reason::AssignedElsewhere) => {
+                if one.consistent {
+                    State::Following
+                } else {
+                    State::CatchingUp
+                }
+            }
+            state => state,
+        };
+        let worst = parts
+            .iter()
+            .map(state)
+            .max_by_key(|state| BEST_FIRST.iter().position(|known| known == state).unwrap_or(usize::MAX));
+        let mut reasons: Vec<Reason> = Vec::new();
+        for reason in parts
+            .iter()
+            .flat_map(|one| one.reasons.iter())
+            .filter(|why| !matches!(why, Reason::AssignedElsewhere | Reason::RunElsewhere(_)))
+        {
+            if reasons.iter().all(|known| discriminant(known) != discriminant(reason)) {
+                reasons.push(reason.clone());
+            }
+        }
+        let unknown = parts.iter().filter(|one| one.lag_seconds.is_none()).count();
+        reasons.extend((1..parts.len()).contains(&unknown).then_some(Reason::UnknownPartitions(unknown)));
+        let sum = |field: fn(&Self) -> u64| parts.iter().map(field).sum();
+        Self {
+            consistent: parts.iter().all(|one| one.consistent),
+            was_consistent: parts.iter().all(|one| one.was_consistent),
+            lag_seconds: parts.iter().filter_map(|one| one.lag_seconds).reduce(f64::max),
+            lag_changes: parts.iter().map(|one| one.lag_changes).sum(),
+            rows: sum(|one| one.rows),
+            bytes: sum(|one| one.bytes),
+            changes: sum(|one| one.changes),
+            gaps: sum(|one| one.gaps),
+            left_out: sum(|one| one.left_out),
+            partitions: parts.to_vec(),
+            ..Self::new(Slice::pipeline(&parts[0].name), worst.unwrap_or_default(), reasons)
+        }
+    }
+
     /// Returns the status of a pipeline of which only this is known.
     pub(crate) fn new(name: &str, state: State, reasons: impl IntoIterator<Item = Reason>) -> Self {
         Self { name: name.to_owned(), state, reasons: reasons.into_iter().collect(), ..Self::default() }
@@ -143,6 +206,7 @@ impl From<&Status> for View {
             changes: status.changes,
             gaps: status.gaps,
             left_out: status.left_out,
+            partitions: Vec::new(),
         }
     }
 }

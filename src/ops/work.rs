@@ -66,11 +66,16 @@ pub(super) fn pipeline(
     }
 }
 
+/// Builds a pipeline whose checks a command runs, without ever starting it.
+pub(super) fn observer(route: &Route, config: &Config) -> Pipeline {
+    let owner = owner::peek(&route.local).unwrap_or_else(|| Owner("check".into()));
+    pipeline(route, config, owner, StatusHandle::new(&route.pipeline.name), CancellationToken::new())
+}
+
 /// Returns the writer of `replaced.jsonl`, which saves the items that the first copy overwrites or removes. Only a
 /// pipeline with the Teleport layout saves them. For other pipelines, returns `None`.
 fn replaced(route: &Route) -> Option<Arc<dyn Keep>> {
-    let [_, codec] = route.codecs.clone();
-    route.is_cluster().then(|| Arc::new(Replaced::new(&route.local, codec)) as _)
+    route.is_cluster().then(|| Arc::new(Replaced::new(&route.local, route.codecs.clone())) as _)
 }
 
 /// Makes this process the owner of a pipeline. If another process of this machine is the owner, says so in `status` and

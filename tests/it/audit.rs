@@ -88,7 +88,7 @@ fn events_that_dynamodb_cannot_hold_are_counted_and_a_gap_loses_none() {
     };
     source.emit(&events(0..20));
     unfit();
-    let yaml = source.pipeline(&sink).replace("stream_settle", "audit_retention_period: 720h, stream_settle");
+    let yaml = source.pipeline(&sink).replace("stream_settle", "retention_period: 720h, stream_settle");
     let site = Site::new("audit-unfit", &yaml);
     let copied = site.done("clone", &[]);
     assert_eq!([&copied["items"], &copied["skipped_unstorable"], &copied["skipped_expired"]], [20, 4, 1]);

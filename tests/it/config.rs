@@ -293,7 +293,7 @@ fn endpoints_are_checked_key_by_key() {
         ("src: {type: etcd, peers: [a], prefix: /t, password: planted-3}\n".into(), "line 1: unknown key `password` in `src`; known keys are"),
         ("src: {type: etcd, peers: [a], prefix: /t, lease_budget: 0}\n".into(), "line 1: `lease_budget` in `src` must be a whole number from 1 to 100000"),
         ("src: {type: etcd, peers: [a], prefix: /t, dial_timeout: 0s}\n".into(), "line 1: `dial_timeout` in `src` must be longer than 0s"),
-        ("src: {type: etcd, peers: [a, b], prefix: /t/}\ndst: {type: etcd, peers: [c, b], prefix: /t/u/}\n".into(), "line 2: `src` and `dst` are the same keys of one cluster; choose another destination"),
+        ("src: {type: etcd, peers: [a, b], prefix: /t/}\ndst: {type: etcd, peers: [c, b], prefix: /t//u/}\n".into(), "line 2: `src` and `dst` are the same keys of one cluster; choose another destination"),
         ("src: {type: etcd, peers: [a], prefix: /t/, layout: raw}\ndst: {type: etcd, peers: [a], layout: raw}\n".into(), "line 2: `src` and `dst` are the same keys"),
         ("src: {type: etcd, peers: [a], prefix: /t/, layout: raw}\ndst: {type: postgres, conn_string: h, layout: raw}\n".into(), "line 1: `src` and `dst` are of different types (etcd and postgresql), but `layout: raw` copies only between two of the same type"),
         ("src: {type: firestore, project_id: r, collection_name: t}\n".into(), "line 1: `type` in `src` is firestore, which"),

@@ -7,12 +7,12 @@ use driftless_testkit::boto::{DynamoDb, simulated};
 use driftless_testkit::etcddb::EtcdDb;
 use driftless_testkit::program::Site;
 use driftless_testkit::teleport::{PgDb, SqliteDb};
-use driftless_testkit::until::until;
+use driftless_testkit::until::{PATIENCE, until};
 use driftless_testkit::{etcd, pg};
 use serde_json::{Value, json};
 
 fn teleport() -> PathBuf {
-    let stand_in = || Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/teleport.py");
+    let stand_in = || Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/stand-in/teleport");
     std::env::var_os("TELEPORT").map_or_else(stand_in, PathBuf::from)
 }
 
@@ -104,11 +104,11 @@ fn copy_on_which_no_cluster_can_run_fails_the_drill() {
     let missing = site.run("drill", &["--teleport", "/no/such/teleport"]);
     assert!(missing.code == Some(2) && missing.stderr.contains("`--teleport`"), "{}", missing.stderr);
     remove(&source, "openssh");
-    site.done("clone", &[]);
+    site.done("clone", &["--replace-copy"]);
     let warned = drill(&site, 0, &teleport());
     assert!(warned["warnings"][0].as_str().unwrap().contains("which the replica lacks: openssh;"), "{warned}");
     remove(&source, "user");
-    site.done("clone", &[]);
+    site.done("clone", &["--replace-copy"]);
     let failed = drill(&site, 1, &teleport());
     assert!(failed["problems"][0].as_str().unwrap().contains("lacks the user authority"), "{failed}");
 }
@@ -127,4 +127,47 @@ fn killed_drill_leaves_no_server_and_the_next_one_removes_its_files() {
     until("the auth server has ended", || servers(&site).is_empty());
     assert!(scratch(&site).exists());
     drill(&site, 0, &teleport());
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_drill_signs_restarts_and_knows_the_first_pins() {
+    let folder = tempfile::tempdir().unwrap();
+    let (source, sink) = (new_cluster(folder.path()), SqliteDb::at(folder.path().join("dst")));
+    let site = Site::watched("drill-more", &format!("name: drilled\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml()));
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    let problem = |teleport: &Path| drill(&site, 1, teleport)["problems"].to_string();
+
+    let (once, tctl) = (folder.path().join("teleport"), folder.path().join("tctl"));
+    let script =
+        format!("#!/bin/sh\n[ $1 = version ] || mkdir $3.started || exit\nexec {} \"$@\"\n", teleport().display());
+    assert!(
+        Command::new("sh")
+            .args(["-c", "printf %s \"$1\" >\"$0\"; chmod +x \"$0\""])
+            .arg(&once)
+            .arg(script)
+            .status()
+            .unwrap()
+            .success()
+    );
+    assert!(problem(&once).contains("has signed no certificate"));
+    std::os::unix::fs::symlink(teleport().with_file_name("tctl"), tctl).unwrap();
+    assert!(problem(&once).contains("at its second start"));
+
+    let ages = || {
+        site.pages()
+            .lines()
+            .filter_map(|line| line.strip_prefix("driftless_drill_age_seconds{pipeline=\"drilled\"} ")?.parse().ok())
+            .collect::<Vec<f64>>()
+    };
+    assert!(ages().iter().all(|age| age.is_nan()));
+    let host = "/authorities/host/example.com";
+    let (known, other) =
+        (sink.query(&format!("select hex(value) from kv where key = '{host}'")), &crate::promote::cluster_items()[0]);
+    sink.put(other);
+    assert!(problem(&teleport()).contains("first saw, and no rotation explains it: host;"));
+    sink.run(&format!("update kv set value = x'{known}' where key = '{host}'"));
+    drill(&site, 0, &teleport());
+    site.wait("the metric has the age", PATIENCE, || ages().iter().any(|age| *age >= 0.0));
 }

@@ -157,7 +157,7 @@ fn promote_does_not_wait(region: &Region, has_journal: bool) {
     site.until("the process has begun another session", PATIENCE, |status| status["epoch"].as_u64() > epoch);
     region.way.set(Weather::Silent);
     site.wait("the process waits for the source", PATIENCE, || region.way.has_client());
-    site.timing("answer=2s,lost_source=1s");
+    site.timing("answer=2s");
     let done = site.run("promote", &["--source-lost", "--json"]);
     assert_eq!(receipt(&done)["promoted"], true);
     assert!(done.stderr.contains("asking both sides"), "{}", done.stderr);
@@ -238,7 +238,7 @@ fn promote_takes_under_ten_seconds_at_any_moment() {
         let begun = Instant::now();
         let done = receipt(&site.run("promote", &["--source-lost", "--json"]));
         let seconds = begun.elapsed().as_secs_f64();
-        assert_eq!((&done["promoted"], &done["source"]), (&json!(true), &json!("lost")), "{name}");
+        assert_eq!((&done["promoted"], &done["source"]), (&json!(true), &json!("silent")), "{name}");
         assert_eq!(running.ended(PATIENCE).code(), Some(1), "{}", site.log());
         seconds
     }

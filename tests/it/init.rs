@@ -38,7 +38,11 @@ fn a_password_goes_only_into_a_new_private_file() {
 
     let options = format!("{options} -o out.yaml");
     let Finished { code, stdout, stderr } = init(folder.path(), &cluster, &options);
-    assert_eq!((code, stdout.as_str()), (Some(0), "wrote out.yaml with these pipelines: state\n"), "{stderr}");
+    assert_eq!(
+        (code, stdout.lines().next()),
+        (Some(0), Some("wrote out.yaml with these pipelines: state")),
+        "{stderr}"
+    );
     assert!(stderr.contains("not copied: the recordings") && stderr.contains("`--to-recordings`"), "{stderr}");
     assert!(stderr.ends_with("  driftless check -c out.yaml\n  driftless run -c out.yaml\n"), "{stderr}");
     let file = folder.path().join("out.yaml");
@@ -60,7 +64,7 @@ fn bad_input_ends_with_one_sentence_and_creates_no_file() {
         (EKS, &format!("--helm-values in.yaml --to postgresql://u:{PLANTED}@b/d"), "cannot read `--to`: it must be"),
         (EKS, "--helm-values in.yaml --to in.yaml", "the destination is the source itself"),
         (&format!("teleport: \"{PLANTED}\\q\""), "--teleport-config in.yaml --to /mnt", "line 1: not valid YAML"),
-        (lacks_a_table, "--teleport-config in.yaml --to us-west-2", "`table_name` is missing in `src`"),
+        (lacks_a_table, "--teleport-config in.yaml --to us-west-2", "for in.yaml: `table_name` is missing in `src`"),
     ] {
         assert_refused(&init(folder.path(), cluster, &format!("{options} -o out.yaml")), expected);
         assert!(!folder.path().join("out.yaml").exists());
@@ -85,7 +89,7 @@ fn each_chart_mode_gives_a_valid_configuration() {
     let azure = "chartMode: azure\nazure: {databaseHost: a, databaseUser: u, sessionRecordingStorageAccount: \
                  a.blob.core.windows.net}";
     let gcp = "chartMode: gcp\ngcp: {projectId: p, auditLogTable: a, sessionRecordingBucket: tapes}";
-    let retention = "auth: {teleportConfig: {teleport: {storage: {audit_retention_period: 1y}}}}";
+    let retention = "auth: {teleportConfig: {teleport: {storage: {retention_period: 1y}}}}";
     for (values, to, pipelines) in [
         (&*EKS.replace("auditLogTable: events", athena), "us-west-2", "state, audit, audit-large-events, recordings"),
         (&format!("{EKS}{retention}"), "/mnt --to-audit postgresql://b/audit", "state, audit, recordings"),
@@ -95,11 +99,111 @@ fn each_chart_mode_gives_a_valid_configuration() {
     ] {
         let finished = init(folder.path(), values, &format!("--helm-values in.yaml -o out.yaml --to {to}"));
         assert_eq!(
-            finished.stdout,
-            format!("wrote out.yaml with these pipelines: {pipelines}\n"),
+            finished.stdout.lines().next().unwrap_or_default(),
+            format!("wrote out.yaml with these pipelines: {pipelines}"),
             "{}",
             finished.stderr
         );
         std::fs::remove_file(folder.path().join("out.yaml")).unwrap();
+        drop(std::fs::remove_file(folder.path().join("out-standby.yaml")));
     }
+}
+
+/// Runs `init`. Returns the configuration, and the lines that `diff` shows as new in the standby's file.
+fn standby(cluster: &str, options: &str) -> (String, Vec<String>) {
+    let folder = tempfile::tempdir().unwrap();
+    crate::promote::assert_says(
+        &init(folder.path(), cluster, &format!("{options} -o out.yaml")),
+        0,
+        &["wrote out-standby.yaml"],
+    );
+    assert_eq!(folder.path().join("out-standby.yaml").metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    let diff = Command::new("diff").args(["in.yaml", "out-standby.yaml"]).current_dir(folder.path()).output().unwrap();
+    let diff = String::from_utf8(diff.stdout).unwrap();
+    let lines = |sign| {
+        diff.lines().filter_map(|line| Some(line.strip_prefix(sign)?.trim().replace('"', ""))).collect::<Vec<_>>()
+    };
+    assert!(lines('<').len() <= lines('>').len(), "{diff}");
+    (std::fs::read_to_string(folder.path().join("out.yaml")).unwrap(), lines('>'))
+}
+
+fn teleport_yaml(storage: &[&str]) -> String {
+    format!(
+        "# ours\nteleport:\n  storage:\n    {}\nauth_service:\n  session_recording: off\n  tokens: ['node:{PLANTED}']\n",
+        storage.join("\n    ")
+    )
+}
+
+#[test]
+fn the_standby_gets_the_clusters_own_file_with_other_addresses() {
+    let aws = [
+        "region: us-east-1",
+        "auto_scaling: true",
+        "continuous_backups: true",
+        "retention_period: 7y",
+        "use_fips_endpoint: false",
+        "audit_events_uri: ['dynamodb://events', 'stdout://']",
+        "audit_sessions_uri: s3://tapes/a",
+    ];
+    let moved = ["region: us-west-2", "audit_sessions_uri: s3://tapes-us-west-2/a"];
+    let (config, changed) = standby(
+        &teleport_yaml(&[&["type: dynamodb", "table_name: state"], &aws[..]].concat()),
+        "--teleport-config in.yaml --to us-west-2",
+    );
+    assert!(changed == moved && config.matches("retention_period: \"7y\"").count() == 2, "{changed:?} {config}");
+    let (_, changed) = standby(&teleport_yaml(&aws), "--teleport-config in.yaml --to us-west-2 --to-state sqlite:///b");
+    assert_eq!(changed, [&moved[..], &["type: sqlite", "path: /b"]].concat());
+    assert_eq!(standby(&teleport_yaml(&["type: sqlite"]), "--teleport-config in.yaml --to /mnt").1, ["data_dir: /mnt"]);
+
+    let postgres = teleport_yaml(&[
+        "type: postgresql",
+        "conn_string: postgresql://a/state",
+        "auth_mode: gcp-cloudsql",
+        "gcp_connection_name: p:east:a",
+        "audit_events_uri: postgresql://a/audit#retention_period=61320h&cleanup_interval=2h",
+    ]);
+    let options = "--teleport-config in.yaml --to-audit postgresql://b/audit --to-state postgresql://b/state";
+    assert_refused(&init(tempfile::tempdir().unwrap().path(), &postgres, options), "gcp_connection_name=");
+    let (_, changed) = standby(&postgres, &format!("{options}#auth_mode=gcp-cloudsql&gcp_connection_name=p:west:b"));
+    assert_eq!(
+        changed,
+        [
+            "conn_string: postgresql://b/state",
+            "gcp_connection_name: p:west:b",
+            "audit_events_uri: postgresql://b/audit#retention_period=61320h&cleanup_interval=2h"
+        ]
+    );
+}
+
+#[test]
+fn helm_values_are_read_as_the_chart_reads_them() {
+    let values = "chartMode: aws\naws:\n  region: us-east-1\n  backendTable: unused\n  auditLogTable: events\n  sessionRecordingBucket: tapes\n\
+        teleportConfig: {teleport: {storage: {table_name: real}}}\n";
+    for values in [values.to_owned(), format!("teleport-cluster:\n  {}\n", values.trim_end().replace('\n', "\n  "))] {
+        let (config, changed) = standby(&values, "--helm-values in.yaml --to us-west-2 --gate-image image");
+        assert!(config.matches("table_name: \"real\"").count() == 2 && !config.contains("unused"), "{config}");
+        assert_eq!(
+            changed[..5],
+            [
+                "region: us-west-2",
+                "backendTable: real",
+                "sessionRecordingBucket: tapes-us-west-2",
+                "auth:",
+                "initContainers:"
+            ]
+        );
+    }
+}
+
+#[test]
+fn a_backup_may_go_to_a_longer_prefix_of_the_same_etcd() {
+    let etcd = teleport_yaml(&[
+        "type: etcd",
+        "peers: ['https://a:2379']",
+        "prefix: teleport",
+        "tls_ca_file: /ca",
+        "dial_timeout: 5000000000",
+    ]);
+    let (config, changed) = standby(&etcd, "--teleport-config in.yaml --to-state etcd://a:2379/teleport-v18-backup");
+    assert!(changed == ["prefix: /teleport-v18-backup"] && config.matches("/ca").count() == 2, "{changed:?} {config}");
 }

@@ -40,7 +40,9 @@ fn a_program_checks_copies_runs_verifies_and_promotes() {
     std::fs::remove_dir_all(folder.path().join("src")).unwrap();
     let promote = |source_lost| {
         let confirmed = Permissions { source_lost, ..Permissions::default() };
-        runtime.block_on(async { replicator.prepare_failover().await?.promote(confirmed, |_| Ok(())).await })
+        runtime.block_on(async {
+            replicator.prepare_failover(false).await?.promote(confirmed, |_| Ok(())).await.map(drop)
+        })
     };
     assert_eq!(promote(false).unwrap_err().fault(), Fault::Config);
     promote(true).unwrap();

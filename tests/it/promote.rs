@@ -59,7 +59,24 @@ pub fn heartbeat(server: &str) -> Item {
 /// Returns the receipt that `promote --json` has printed. Fails unless the command has succeeded.
 pub fn receipt(done: &Finished) -> Value {
     assert_eq!(done.code, Some(0), "{}{}", done.stdout, done.stderr);
-    serde_json::from_str(done.stdout.lines().last().unwrap()).unwrap()
+    event(done, "receipt")
+}
+
+/// Returns the last event with this name that a command has printed with `--json`.
+pub fn event(done: &Finished, name: &str) -> Value {
+    let mut events = done.stdout.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    events.rfind(|event| event["event"] == name).unwrap_or_else(|| panic!("no {name}: {}{}", done.stdout, done.stderr))
+}
+
+/// Fails unless a command has exited with `code`, and has printed all `texts`.
+#[track_caller]
+pub fn assert_says(done: &Finished, code: i32, texts: &[&str]) {
+    let all = format!("{}{}", done.stdout, done.stderr);
+    assert!(
+        done.code == Some(code) && texts.iter().all(|text| all.contains(text)),
+        "{:?}, not {code} with {texts:?}: {all}",
+        done.code
+    );
 }
 
 /// Tries each command that writes, with every setting and name that might let it.
@@ -100,8 +117,8 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
     assert!(refused.code == Some(2) && refused.stderr.contains("still a replica"), "{}", refused.stderr);
     let refused = other.run("promote", &[]);
     assert!(refused.code == Some(2) && refused.stderr.contains("--source-lost"), "{}", refused.stderr);
-    let looked = receipt(&other.run("promote", &["--dry-run", "--json"]));
-    assert_eq!((&looked["promoted"], &looked["source"]), (&json!(false), &json!("lost")));
+    let looked = receipt(&other.run("promote", &["--dry-run", "--source-lost", "--json"]));
+    assert_eq!((&looked["promoted"], &looked["source"]), (&json!(false), &json!("silent")));
     let done = receipt(&other.run("promote", &["--source-lost", "--json"]));
     assert_eq!((&done["promoted"], &done["cluster"]), (&json!(true), &json!(CLUSTER)));
     assert_eq!(done["authorities"][0]["pins"], json!([pin]));
@@ -141,7 +158,7 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
     assert_eq!(std::fs::read_to_string(&replaced).unwrap(), saved);
     // The cluster moves home, while both stores answer.
     let done = receipt(&home.run("promote", &["--json"]));
-    assert_eq!((&done["promoted"], &done["source"]), (&json!(true), &json!("answers")));
+    assert_eq!((&done["promoted"], &done["source"]), (&json!(true), &json!("healthy")));
     assert_eq!(running.ended(PATIENCE).code(), Some(1), "{}", home.log());
     // The first configuration works again.
     source.put(&item("/home", &json!("planted-home")));
@@ -153,7 +170,7 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
     std::fs::rename(folder.path().join("src"), &away).unwrap();
     assert_eq!(site.run("gate", &[]).code, Some(1));
     let done = receipt(&site.run("promote", &["--source-lost", "--json"]));
-    assert_eq!((&done["source"], &done["promoted_at"]), (&json!("lost"), &Value::Null));
+    assert_eq!((&done["source"], &done["promoted_at"]), (&json!("silent"), &Value::Null));
     assert!(done["data_at_risk_seconds"].as_f64().unwrap() < 60.0, "{done}");
     assert_eq!(running.ended(PATIENCE).code(), Some(1), "{}", site.log());
     assert_eq!(site.run("gate", &[]).code, Some(0));
@@ -221,11 +238,11 @@ fn a_copy_that_cannot_carry_a_cluster_is_refused() {
     let told = "an auth server may still write to the source: h (auth-1), alive at";
     assert!(asked.code == Some(2) && asked.stderr.contains(told), "{}", asked.stderr);
     assert!(site.run("status", &[]).stdout.contains("following"), "a refusal stops nothing");
-    assert_eq!(receipt(&site.run("promote", &["--servers-stopped", "--json"]))["source"], "answers");
+    assert_eq!(receipt(&site.run("promote", &["--servers-stopped", "--json"]))["source"], "healthy");
     assert_eq!(running.ended(PATIENCE).code(), Some(1));
     let steps = site.run("promote", &[]).stdout;
     let path = format!("path: {:?}\n", folder.path().join("dst"));
-    assert!(steps.contains("rm -rf /var/lib/teleport/proc") && steps.contains(&path), "{steps}");
+    assert!(steps.contains("keep all others") && !steps.contains("rm -rf") && steps.contains(&path), "{steps}");
 }
 
 /// Makes a complete copy, and then a change of the key `/captured` that only the journal gets.
@@ -290,7 +307,7 @@ fn a_silent_source_does_not_delay_the_last_changes_of_the_journal() {
     let site = Site::new("promote-silent", &format!("name: promote-silent\n{yaml}"));
     capture_one_change(&site, |item| source.put(item));
     way.set(Weather::Silent);
-    site.timing("answer=2s,lost_source=1s,leave=1s");
+    site.timing("answer=2s,leave=1s");
     let done = receipt(&site.run("promote", &["--source-lost", "--json"]));
     assert!(sink.dump(now_us()).iter().any(|line| line.starts_with(&hex(b"/captured"))), "{}", site.log());
     assert!(done["seconds"].as_f64().unwrap() < 30.0, "{}", site.log());
@@ -426,9 +443,11 @@ fn promote_disturbed((folder, site): (tempfile::TempDir, Site), rounds: usize, d
 #[ignore = "make test-long"]
 fn a_promotion_that_was_killed_is_finished_by_the_next_one() {
     const STEPS: [&str; 4] = ["promote-confirmed", "promote-fenced", "promote-marked", "promote-releasing"];
-    for copy in [lost_source("promote-killed"), copied("promote-killed-source")] {
+    for (copy, options) in
+        [(lost_source("promote-killed"), &["--source-lost"][..]), (copied("promote-killed-source"), &[])]
+    {
         promote_disturbed(copy, STEPS.len(), |site, round| {
-            site.spawn_until(site.command("promote", &["--source-lost"]), STEPS[round - 1], 1).kill();
+            site.spawn_until(site.command("promote", options), STEPS[round - 1], 1).kill();
         });
     }
 }
@@ -439,12 +458,17 @@ fn a_copy_that_differs_is_refused_and_remembered() {
     let (folder, site) = copied("promote-differs");
     SqliteDb::at(folder.path().join("dst")).delete("/apps/foo");
     let refused = site.run("promote", &[]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("(items: 1); stop any"), "{}", refused.stderr);
+    assert!(refused.code == Some(2) && refused.stderr.contains("(items: 1)"), "{}", refused.stderr);
+    assert_says(&site.run("promote", &["--dry-run"]), 2, &["(items: 1)"]);
     let found = "found that the replica differs from the source (rows: 1)";
     assert!(site.status()["reason"].to_string().contains(found), "{}", site.log());
     let (source, away) = (folder.path().join("src"), folder.path().join("away"));
     std::fs::rename(&source, &away).unwrap();
-    assert!(site.done("promote", &["--dry-run"])["warnings"].to_string().contains(found), "{}", site.log());
+    assert!(
+        site.done("promote", &["--dry-run", "--source-lost"])["warnings"].to_string().contains(found),
+        "{}",
+        site.log()
+    );
     std::fs::rename(&away, &source).unwrap();
     site.done("verify", &["--repair"]);
     assert!(!site.status()["reason"].to_string().contains(found), "{}", site.log());

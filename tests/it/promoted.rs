@@ -83,7 +83,7 @@ fn promoted_tables_yield_only_to_their_own_copy() {
     onward.done("clone", &[]);
     let allow = |is_allowed: bool| other.run(&format!("alter database {} allow_connections {is_allowed}", live.name));
     allow(false);
-    assert_eq!(onward.done("promote", &["--source-lost"])["source"], "lost");
+    assert_eq!(onward.done("promote", &["--source-lost"])["source"], "silent");
     allow(true);
     next.run("insert into t values (3)");
     site("tables-back", &src(&next), &dst(&live), "force: true\n").done("clone", &[]);

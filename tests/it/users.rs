@@ -77,7 +77,7 @@ fn root_becomes_the_owner_of_the_state() {
         assert_eq!(file.unwrap().metadata().unwrap().uid(), SERVICE);
     }
     fs::remove_dir_all(site.folder().join("src")).unwrap();
-    for options in [&["--dry-run"], &["--source-lost"]] {
+    for options in [&["--dry-run", "--source-lost"][..], &["--source-lost"]] {
         let warnings = site.done("promote", options)["warnings"].to_string();
         assert!(warnings.contains("the replica differs from the source"), "{options:?}: {warnings}");
     }
@@ -124,9 +124,14 @@ fn the_dry_run_fails_when_the_promotion_would() {
     fs::remove_dir_all(site.folder().join("src")).unwrap();
     let (state, owner) = (site.folder().join("state"), site.folder().join("state/copy/owner"));
     let both_exit_with = |code, why: &str| {
-        for option in ["--dry-run", "--source-lost"] {
-            let done = site.run("promote", &[option]);
-            assert!(done.code == Some(code) && done.stderr.contains(why), "{option}: {}{}", done.stdout, done.stderr);
+        for options in [&["--dry-run", "--source-lost"][..], &["--source-lost"]] {
+            let done = site.run("promote", options);
+            assert!(
+                done.code == Some(code) && done.stderr.contains(why),
+                "{options:?}: {}{}",
+                done.stdout,
+                done.stderr
+            );
         }
     };
     fs::write(&owner, "damaged").unwrap();

@@ -216,8 +216,8 @@ fn described_and_defined_metrics_are_the_same() {
 
 /// The verbs of the command line, from the enum that defines them.
 fn verbs() -> BTreeSet<String> {
-    let text = std::fs::read_to_string(root().join("src/cli/args.rs")).unwrap();
-    let body = text.split("enum Command {").nth(1).expect("src/cli/args.rs defines `enum Command`");
+    let text = std::fs::read_to_string(root().join("src/cli/args/mod.rs")).unwrap();
+    let body = text.split("enum Command {").nth(1).expect("src/cli/args/mod.rs defines `enum Command`");
     let body = body.split("\n}").next().unwrap();
     let variant = |line: &str| {
         let name = line.trim().split(['(', ',', ' ']).next()?;

@@ -45,7 +45,7 @@ fn is_pure(path: &str) -> bool {
     ];
     let name = path.rsplit('/').next().unwrap();
     let Some((package, file)) = path.strip_prefix("crates/").and_then(|path| path.split_once("/src/")) else {
-        return path == "src/ops/objects/schedule.rs";
+        return ["src/ops/objects/schedule.rs", "src/ops/standby/steps.rs"].contains(&path);
     };
     match package {
         "core" => file.starts_with("model/") || file.starts_with("convert") || file == "ledger.rs",

@@ -2,6 +2,8 @@
 //!
 //! A backend stores one text, and replaces it with a compare-and-set. This module gives that text its meaning.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
@@ -25,9 +27,21 @@ pub struct ControlRecord {
     /// The last promotion that concerns this destination.
     #[serde(deserialize_with = "Option::deserialize")] // A record that has lost the field is damaged.
     pub promotion: Option<Promotion>,
+    /// The last failback of each pipeline, by its name in the configuration.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub turns: BTreeMap<String, Turn>,
     /// The text from which the record was decoded.
     #[serde(skip)]
     seen: Option<String>,
+}
+
+/// Says which way a pipeline runs since its last failback. Both of its backends record it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Turn {
+    /// Counts the promotions that a failback has followed.
+    pub number: u64,
+    /// Whether this backend is the one that the pipeline reads.
+    pub is_source: bool,
 }
 
 impl ControlRecord {

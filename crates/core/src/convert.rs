@@ -111,6 +111,17 @@ pub trait Converter: Send + Sync {
         None
     }
 
+    /// Returns the keys of the items without which the cluster is damaged. `row` is the sink's row under
+    /// [`Converter::identity_key`]. The keys are no secrets.
+    fn vital_keys(&self, _row: Row<'_>) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
+    /// Returns whether a row under one of [`Converter::vital_keys`] holds what the cluster needs.
+    fn is_intact(&self, _row: Row<'_>, _from_sink: bool) -> Result<bool> {
+        Ok(true)
+    }
+
     /// Returns the identity of the cluster from a row under [`Converter::identity_key`], or `None` if the row does not
     /// contain it.
     fn identity(&self, _row: Row<'_>, _from_sink: bool) -> Result<Option<String>> {

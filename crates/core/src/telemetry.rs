@@ -64,6 +64,8 @@ pub mod names {
     pub const REWRITTEN: &str = "driftless_rewritten_objects";
     /// 1 if `/readyz` answers 200 for the pipeline.
     pub const READY: &str = "driftless_ready";
+    /// Seconds since the last drill that passed.
+    pub const DRILL_AGE: &str = "driftless_drill_age_seconds";
 }
 
 /// Counts changes or rows that a filter left out of the copy.

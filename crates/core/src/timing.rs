@@ -64,6 +64,8 @@ pub struct Periods {
     /// How long a file must be unchanged before it counts as finished: 1 s. Servers write files under their final
     /// names.
     pub settle: Duration,
+    /// How long `promote` watches a source for writes: 3 s.
+    pub quiet: Duration,
 }
 
 /// How long a peer may take. After a limit, driftless gives up on the request or treats the peer as gone.
@@ -81,8 +83,7 @@ pub struct Limits {
     /// promotion record, or a count of items: 5 s. Operators wait for these during an outage, when a region may accept
     /// connections but never answer.
     pub answer: Duration,
-    /// LIMIT: how long `promote` waits for a source that counts as lost: 2 s. An answer stops the promotion.
-    pub lost_source: Duration,
+
     /// LIMIT: for both sides to report the settings that driftless compares: 10 s. After that, it does not compare.
     pub facts: Duration,
     /// LIMIT: for the source to report its head, before it counts as silent: 10 s. Shards need some seconds. A
@@ -137,6 +138,7 @@ impl Default for Periods {
             offsets: seconds(5),
             rescan: seconds(1),
             settle: seconds(1),
+            quiet: seconds(3),
         }
     }
 }
@@ -149,7 +151,7 @@ impl Default for Limits {
             owner_watch: seconds(3),
             status: seconds(2),
             answer: seconds(5),
-            lost_source: seconds(2),
+
             facts: seconds(10),
             silence: seconds(10),
             progress: seconds(30),
@@ -219,11 +221,11 @@ impl Timing {
             ("offsets", &mut periods.offsets),
             ("rescan", &mut periods.rescan),
             ("settle", &mut periods.settle),
+            ("quiet", &mut periods.quiet),
             ("takeover", &mut limits.takeover),
             ("owner_watch", &mut limits.owner_watch),
             ("status", &mut limits.status),
             ("answer", &mut limits.answer),
-            ("lost_source", &mut limits.lost_source),
             ("facts", &mut limits.facts),
             ("silence", &mut limits.silence),
             ("progress", &mut limits.progress),

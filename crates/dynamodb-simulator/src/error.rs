@@ -8,6 +8,8 @@ use crate::value::Item;
 /// The types of errors that the simulator returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
+    /// The policy does not allow the call.
+    AccessDenied,
     /// The request breaks a rule of the API.
     Validation,
     /// The table, index, stream or shard does not exist.
@@ -46,6 +48,7 @@ impl ErrorKind {
     /// Returns the error's type, as the protocol names it, and its HTTP status.
     pub fn wire(self) -> (&'static str, u16) {
         match self {
+            Self::AccessDenied => ("com.amazon.coral.service#AccessDeniedException", 400),
             Self::Validation => ("com.amazon.coral.validate#ValidationException", 400),
             Self::ResourceNotFound => ("com.amazonaws.dynamodb.v20120810#ResourceNotFoundException", 400),
             Self::ResourceInUse => ("com.amazonaws.dynamodb.v20120810#ResourceInUseException", 400),

@@ -28,6 +28,7 @@ mod faults;
 mod input;
 mod number;
 mod options;
+mod policy;
 mod rng;
 mod server;
 mod stream;

@@ -18,6 +18,8 @@ pub struct Options {
     pub account: String,
     /// Regions in which each table claims to have a replica. Nothing is copied there.
     pub replicas: Vec<String>,
+    /// The IAM policy of all callers. Without one, everything is allowed.
+    pub policy: Option<Json>,
     /// How many open shards a stream begins with.
     pub shards: u32,
     /// How many seconds a shard stays open, minus a random part of at most an eighth. 0 means forever.
@@ -102,6 +104,7 @@ impl Default for Options {
             region: "us-east-1".into(),
             account: "000000000000".into(),
             replicas: Vec::new(),
+            policy: None,
             shards: 1,
             rotate_every_seconds: 4 * 3600,
             split_permille: 0,

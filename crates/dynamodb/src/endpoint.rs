@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use driftless_core::convert::Largest;
 use driftless_core::endpoint::{Capacity, Facts, Inspect, PipelineOptions, Replicas, SinkEndpoint, SourceEndpoint};
-use driftless_core::model::{Finding, Layout, Table};
+use driftless_core::model::{Checkpoint, Finding, Layout, Table};
 use driftless_core::source::Fut;
+use serde_json::Value;
 
 use crate::{Access, DynamoSink, DynamoSource, DynamoStore, Options, Role, check, clock, describe, iam, units};
 
@@ -79,6 +80,24 @@ impl Inspect for TableInspector {
         Box::pin(async {
             let found = describe::describe(&self.access, self.access.table()).await?;
             Ok(found.map(|found| (found.arn, found.replicas)))
+        })
+    }
+
+    fn lineage(&self) -> Fut<'_, Option<String>> {
+        Box::pin(async { Ok(Some(describe::present(&self.access).await?.id)) })
+    }
+
+    fn rollback<'a>(&'a self, lineage: Option<&'a str>, _: &'a Checkpoint) -> Fut<'a, Option<String>> {
+        Box::pin(async move {
+            let is_new = lineage.is_some() && self.lineage().await?.as_deref() != lineage;
+            Ok(is_new.then(|| "its table is a new one, as after a restore from a backup".to_owned()))
+        })
+    }
+
+    fn server_findings<'a>(&'a self, storage: &'a Value) -> Fut<'a, Vec<Finding>> {
+        Box::pin(async {
+            let found = describe::describe(&self.access, self.access.table()).await?;
+            Ok(Vec::from_iter(found.and_then(|table| check::server_capacity(self.access.table(), &table, storage))))
         })
     }
 

@@ -9,10 +9,11 @@ use crate::options::{Options, Role};
 /// The IAM actions that a Teleport auth server needs on its table and the table's stream. Taken from "DynamoDB backend"
 /// in Teleport's reference. `CreateTable` is left out: with a wrong name or region, the server would create an empty
 /// table, and a new cluster.
-const SERVER: [&str; 16] = [
+const SERVER: [&str; 17] = [
     "BatchWriteItem",
     "ConditionCheckItem",
     "DeleteItem",
+    "DescribeContinuousBackups",
     "DescribeStream",
     "DescribeTable",
     "DescribeTimeToLive",
@@ -30,38 +31,47 @@ const SERVER: [&str; 16] = [
 
 /// Returns the policy that auth servers need to use the table as their backend.
 pub(crate) fn server_policy(options: &Options) -> Value {
-    let allowed = [
-        allow(options, "TeleportBackend", &options.table, &SERVER),
-        allow(options, "TeleportBackendStream", &format!("{}/stream/*", options.table), &SERVER),
+    let part = if options.is_audit { "index" } else { "stream" };
+    let mut allowed = vec![
+        allow(options, &options.table, &SERVER),
+        allow(options, &format!("{}/{part}/*", options.table), &SERVER),
         // `driftless gate` reads from the checkpoint table whether the table was promoted.
-        allow(options, "DriftlessGate", &options.checkpoints, &["GetItem", "Query"]),
+        allow(options, &options.checkpoints, &["GetItem", "Query"]),
     ];
+    if options.is_auto_scaled {
+        let actions = ["application-autoscaling:PutScalingPolicy", "application-autoscaling:RegisterScalableTarget"];
+        allowed.push(json!({"Effect": "Allow", "Action": actions, "Resource": "*"}));
+        let service = json!({"StringEquals": {"iam:AWSServiceName": "dynamodb.application-autoscaling.amazonaws.com"}});
+        allowed.push(
+            json!({"Effect": "Allow", "Action": "iam:CreateServiceLinkedRole", "Resource": "*", "Condition": service}),
+        );
+    }
     json!({"Version": "2012-10-17", "Statement": allowed})
 }
 
 /// Returns a policy statement that allows `actions` on the resource `table/<table>`: a table or, for example, its
 /// stream. The statement applies to every account. If no region is configured, it applies to every region, too.
-fn allow(options: &Options, name: &str, table: &str, actions: &[&str]) -> Value {
+fn allow(options: &Options, table: &str, actions: &[&str]) -> Value {
     let region = options.region.as_deref().unwrap_or("*");
     let actions: Vec<_> = actions.iter().map(|action| format!("dynamodb:{action}")).collect();
     let resource = format!("arn:{}:dynamodb:{region}:*:table/{table}", partition(region));
-    json!({"Sid": name, "Effect": "Allow", "Action": actions, "Resource": resource})
+    json!({"Effect": "Allow", "Action": actions, "Resource": resource})
 }
 
 /// Returns the policy for the side with these `options`.
 pub(crate) fn policy(options: &Options) -> Value {
-    let allow = |name: &str, table: &str, actions: &[&str]| allow(options, name, table, actions);
+    let allow = |table: &str, actions: &[&str]| allow(options, table, actions);
     let walk = if options.layout == Layout::Raw { "Scan" } else { "Query" };
     let read = ["DescribeTable", "DescribeTimeToLive", "BatchGetItem", walk];
     let mut statements = match options.role {
         Role::Source => {
             let stream = ["DescribeStream", "GetShardIterator", "GetRecords"];
-            let manage = options.manage_stream.then(|| allow("DriftlessManages", &options.table, &["UpdateTable"]));
+            let manage = options.manage_stream.then(|| allow(&options.table, &["UpdateTable"]));
             let all = [
-                allow("DriftlessReads", &options.table, &read),
-                allow("DriftlessFollows", &format!("{}/stream/*", options.table), &stream),
+                allow(&options.table, &read),
+                allow(&format!("{}/stream/*", options.table), &stream),
                 // If this table is a copy that was promoted, its checkpoint table holds the mark of the promotion.
-                allow("DriftlessReadsMark", &options.checkpoints, &["Query", "GetItem"]),
+                allow(&options.checkpoints, &["Query", "GetItem"]),
             ];
             all.into_iter().chain(manage).collect()
         }
@@ -83,16 +93,12 @@ pub(crate) fn policy(options: &Options) -> Value {
                 "DeleteItem",
                 "ConditionCheckItem",
             ];
-            vec![
-                allow("DriftlessWrites", &options.table, &data),
-                allow("DriftlessCheckpoints", &options.checkpoints, &ours),
-            ]
+            vec![allow(&options.table, &data), allow(&options.checkpoints, &ours)]
         }
     };
     if let Some(role) = &options.role_arn {
         // This statement is for the identity that assumes the role. All others are for the role itself.
-        let assume =
-            json!({"Sid": "DriftlessTakesRole", "Effect": "Allow", "Action": "sts:AssumeRole", "Resource": role});
+        let assume = json!({"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": role});
         statements.push(assume);
     }
     json!({"Version": "2012-10-17", "Statement": statements})

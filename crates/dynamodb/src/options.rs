@@ -65,6 +65,8 @@ pub struct Options {
     pub layout: Layout,
     /// Whether the table holds Teleport's audit events. If so, `layout` is raw.
     pub is_audit: bool,
+    /// Whether auth servers set auto scaling for the table.
+    pub is_auto_scaled: bool,
     /// How long the table keeps an audit event from another backend, if that is configured.
     pub retention: Option<Retention>,
     /// The name of the checkpoint table. driftless creates it only at a destination.
@@ -111,6 +113,7 @@ impl Options {
             layout: Layout::Cluster,
             is_audit: false,
             retention: None,
+            is_auto_scaled: false,
             checkpoints: format!("{table}_driftless"),
             region: None,
             endpoint: None,

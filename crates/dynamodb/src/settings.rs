@@ -4,7 +4,6 @@
 //! crosses a network unencrypted unless `insecure` is set.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use driftless_core::convert::columns::Columns;
 use driftless_core::endpoint::{
@@ -29,6 +28,8 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
     }
     options.insecure = keys.boolean("insecure")?.unwrap_or(false);
     let some = |key| Ok(keys.text(key)?.filter(|text| !text.is_empty()));
+
+    options.is_auto_scaled = keys.boolean("auto_scaling")? == Some(true);
     let (least_read, least_write) = auto_scaling(&keys, &options)?;
     options.region = some("region")?;
     options.endpoint = address(&keys, "endpoint", options.insecure)?;
@@ -136,11 +137,6 @@ impl Settings for Options {
         [("table_name", self.table.as_str().into())].into_iter().chain(region).collect()
     }
 
-    fn chart_values(&self) -> Vec<(&'static str, String)> {
-        let region = self.region.clone().map(|region| ("aws.region", region));
-        [("chartMode", "aws".to_owned()), ("aws.backendTable", self.table.clone())].into_iter().chain(region).collect()
-    }
-
     fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
         Ok(endpoint::source(self, pipeline))
     }
@@ -200,7 +196,7 @@ fn auto_scaling(keys: &Section<'_>, options: &Options) -> Result<(Option<i64>, O
         "write_max_capacity",
         "write_target_value",
     ]);
-    if keys.boolean("auto_scaling")? != Some(true) {
+    if !options.is_auto_scaled {
         return Ok((None, None));
     }
     if options.layout == Layout::Raw && !options.is_audit {

@@ -9,7 +9,8 @@ use driftless_core::error::{Error, Result};
 /// What the operator allows. By default, nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Permissions {
-    /// Write over data in the destination that this pipeline did not write.
+    /// Write over data in the destination that this pipeline did not write. For a promotion: ignore what would hinder
+    /// the standby's servers.
     pub force: bool,
     /// With `force`: remove rows that only the destination has.
     pub prune: bool,
@@ -23,7 +24,7 @@ pub struct Permissions {
     pub takeover: bool,
     /// Run without a [`driftless_core::guard::Guard`]: write even if a cluster runs on the destination.
     pub overwrite_live_cluster: bool,
-    /// Promote although the source does not answer, and lose the changes that were not copied.
+    /// Promote without using the source, whatever it answers, and lose the changes that were not copied.
     pub source_lost: bool,
     /// Promote although servers have recently written to the source: the operator has stopped them.
     pub servers_stopped: bool,
@@ -44,6 +45,10 @@ pub enum Fact {
     OtherCluster,
     /// The source holds no cluster, and the copy does.
     ClusterGone,
+    /// The source fails its integrity check, or lacks a vital item of the replica. The text says which.
+    DamagedSource(String),
+    /// The source has gone back in time. The text has the sign.
+    RolledBack(String),
     /// Another program has added items to the copy since the last `clone`.
     AddedItems {
         /// Their number.
@@ -59,8 +64,12 @@ pub enum Fact {
     ForeignAuthorities,
     /// The copy cannot become the live store, for this reason.
     Unfit(String),
-    /// The source of a promotion does not answer.
-    SourceSilent,
+    /// Servers could not use the replica, or would harm the cluster there, for this reason.
+    StandbyUnfit(String),
+    /// A promotion cannot use its source. The text says why, and follows "the source".
+    SourceUnusable(String),
+    /// The source of a promotion is still written. The text says what has changed.
+    SourceWritten(String),
     /// Servers may still write to the source of a promotion. The text says which, and how to stop them.
     ServersRunning(String),
 }
@@ -69,14 +78,22 @@ impl Permissions {
     /// Returns whether a command may go on in spite of `fact`.
     pub fn overrides(self, fact: &Fact) -> bool {
         match fact {
-            Fact::ForeignData(_) | Fact::JournalSource | Fact::OwnReplica(_) | Fact::ForeignAuthorities => self.force,
-            Fact::UnrelatedData(_) | Fact::EmptySource | Fact::OtherSource | Fact::OtherCluster | Fact::ClusterGone => {
-                self.replace_copy
-            }
+            Fact::ForeignData(_)
+            | Fact::JournalSource
+            | Fact::OwnReplica(_)
+            | Fact::ForeignAuthorities
+            | Fact::StandbyUnfit(_) => self.force,
+            Fact::UnrelatedData(_)
+            | Fact::EmptySource
+            | Fact::OtherSource
+            | Fact::OtherCluster
+            | Fact::ClusterGone
+            | Fact::DamagedSource(_)
+            | Fact::RolledBack(_) => self.replace_copy,
             Fact::AddedItems { may_keep, .. } => self.removes_added_items() || (self.force && *may_keep),
             Fact::Unfit(_) => false,
-            Fact::SourceSilent => self.source_lost,
-            Fact::ServersRunning(_) => self.servers_stopped,
+            Fact::SourceUnusable(_) | Fact::SourceWritten(_) => self.source_lost,
+            Fact::ServersRunning(_) => self.servers_stopped || self.source_lost,
         }
     }
 
@@ -100,8 +117,10 @@ pub fn admit(attempt: &str, facts: impl IntoIterator<Item = Fact>, permissions: 
 fn refusal(fact: Fact) -> String {
     let source = |what: &str| {
         format!(
-            "the source {what}; driftless changed nothing in the replica; check `src`. If another pipeline made the \
-             replica, give this pipeline a `name` of its own. To overwrite the replica, use `--replace-copy`"
+            "the source {what}; driftless changed nothing in the replica, which may be the last good data; to make it \
+             the live backend, run `driftless promote --source-lost`. Otherwise check `src`. If another pipeline made \
+             the replica, give this pipeline a `name` of its own. Only if the source is right, overwrite the replica \
+             with `--replace-copy`"
         )
     };
     match fact {
@@ -120,6 +139,8 @@ fn refusal(fact: Fact) -> String {
         Fact::OtherSource => source("is not the one that was copied"),
         Fact::OtherCluster => source("is another cluster than the one that was copied"),
         Fact::ClusterGone => source("no longer holds the cluster that was copied"),
+        Fact::DamagedSource(why) => source(&format!("is damaged: {why}")),
+        Fact::RolledBack(sign) => source(&format!("was rolled back: {sign}")),
         Fact::AddedItems { count, may_keep } => format!(
             "another program has changed the replica since the last `clone`, and the replica has {count} items that \
              the source does not have; driftless changed nothing; remove these items with `--replace-copy`, or keep \
@@ -139,9 +160,13 @@ fn refusal(fact: Fact) -> String {
              cluster; choose another destination, or add `--force` to write over its items",
         ),
         Fact::Unfit(why) => format!("{why}; `driftless status` shows how far the replica is"),
-        Fact::SourceSilent => String::from(
-            "the source does not answer, so its last changes may be lost; if it will not come back soon, add \
-             `--source-lost`",
+        Fact::StandbyUnfit(why) => format!("{why}; to promote the replica anyway, add `--force`"),
+        Fact::SourceUnusable(why) => {
+            format!("the source {why}; to promote the replica as it is, without the source, add `--source-lost`")
+        }
+        Fact::SourceWritten(what) => format!(
+            "the source is still being written: {what}; stop whatever writes there, and try again. If you cannot, add \
+             `--source-lost`, and lose those changes"
         ),
         Fact::ServersRunning(what) => format!("{what}, then add `--servers-stopped`"),
     }
@@ -157,7 +182,7 @@ mod tests {
     #[test]
     fn each_fact_is_overridden_by_its_own_permissions_alone() {
         let text = String::new;
-        let table: [(Fact, &[&str]); 14] = [
+        let table: [(Fact, &[&str]); 18] = [
             (Fact::ForeignData(text()), &["force"]),
             (Fact::UnrelatedData(text()), &["replace-copy"]),
             (Fact::EmptySource, &["replace-copy"]),
@@ -170,8 +195,12 @@ mod tests {
             (Fact::OwnReplica(text()), &["force"]),
             (Fact::ForeignAuthorities, &["force"]),
             (Fact::Unfit(text()), &[]),
-            (Fact::SourceSilent, &["source-lost"]),
-            (Fact::ServersRunning(text()), &["servers-stopped"]),
+            (Fact::DamagedSource(text()), &["replace-copy"]),
+            (Fact::RolledBack(text()), &["replace-copy"]),
+            (Fact::StandbyUnfit(text()), &["force"]),
+            (Fact::SourceUnusable(text()), &["source-lost"]),
+            (Fact::SourceWritten(text()), &["source-lost"]),
+            (Fact::ServersRunning(text()), &["servers-stopped", "source-lost"]),
         ];
         for bits in 0..=u8::MAX {
             let given: [bool; 8] = std::array::from_fn(|bit| bits >> bit & 1 == 1);

@@ -49,11 +49,12 @@ pub struct Settings {
 
 /// Saves rows of the sink that a comparison is about to overwrite or remove.
 pub trait Keep: Send + Sync {
-    /// Saves the rows of `rows` with these indices. Returns when the rows are on the disk.
+    /// Saves the rows of `rows` with these indices. `source` has what replaces them, unless they are removed. Returns
+    /// when the rows are on the disk.
     ///
     /// # Errors
     /// Transient, if they cannot be written.
-    fn keep(&self, rows: &Batch, indices: &[usize]) -> Result<()>;
+    fn keep(&self, rows: &Batch, indices: &[usize], source: Option<&Batch>) -> Result<()>;
 }
 
 /// Records at the destination that it is a copy, and no longer the live store that an earlier promotion has made it.

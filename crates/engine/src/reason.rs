@@ -54,6 +54,8 @@ pub enum Reason {
     Unread,
     /// The destination has no record of the pipeline.
     NothingCopied,
+    /// The lag of this number of partitions is unknown.
+    UnknownPartitions(usize),
     /// `clone` has made the copy.
     CopiedOnce,
     /// The first copy or a resync was interrupted.

@@ -138,7 +138,7 @@ async fn run_phases(
         pipeline.source_store.begin().await?;
     }
     if preflight::needs_source_check(&plan, claimed.foreign) {
-        preflight::refuse_empty_or_other_source(pipeline).await?;
+        preflight::refuse_untrusted_source(pipeline).await?;
         // Do not refuse a requested repair: it is meant to remove items that only the copy has.
         if repairs.is_empty() {
             copy_once::refuse_added_items(claimed, lanes, false).await?;
@@ -205,7 +205,7 @@ async fn snapshot_position(
     let walk = WalkId::Snapshot(generation);
     let mut upto = vec![(walk.id(), Position::Start), (scope, Position::End)];
     upto.extend(covered_tables::entries(pipeline.source_store.as_ref(), &tables));
-    upto.extend(preflight::source_entry(pipeline).await?);
+    upto.extend(preflight::source_entries(pipeline).await?);
     upto.extend(snapshot_position.iter().map(|(partition, position)| (partition.clone(), position.clone())));
     // A resync scans each table in one piece, because finding split points may take a thousand requests.
     // Otherwise use four times as many ranges as are read at once, so that the copy's duration can soon be estimated.

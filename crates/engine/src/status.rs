@@ -71,6 +71,8 @@ pub struct Status {
     /// `complete` include this delay.
     pub delay: Duration,
 
+    /// Number of batches from the source's stream that wrote a row. Deletes do not count, because rows expire.
+    pub writes: u64,
     /// The time up to which the sink has every change of the source. `None` until the frontier has reached a head.
     pub complete: Option<Micros>,
     /// Number of changes that were read and are not yet durable in the sink. `None` if the tail has not reached the

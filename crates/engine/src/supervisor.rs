@@ -194,7 +194,7 @@ impl Pipeline {
     async fn refuse_name_clash(&self, record: Option<&PipelineRecord>) -> Result<()> {
         let refused = tokio::select! {
             biased;
-            refused = preflight::refuse_other_source(self, record) => refused.map(drop),
+            refused = preflight::refuse_other_source(self, record) => refused,
             () = self.clock.sleep(self.settings.timing.limits.answer) => Ok(()),
         };
         refused.or_else(|error| if error.fault() == Fault::Config { Err(error) } else { Ok(()) })

@@ -6,7 +6,7 @@ use driftless_core::endpoint::{
     Database, Facts, Inspect, PipelineOptions, Side, SinkEndpoint, Slot, SourceEndpoint, settings_of,
 };
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Finding, Layout, Level, Table, Unseen};
+use driftless_core::model::{Checkpoint, Finding, Layout, Level, Table, Unseen};
 use driftless_core::source::Fut;
 use driftless_core::store::Store;
 
@@ -104,6 +104,24 @@ struct Server {
 impl Inspect for Server {
     fn identity(&self) -> Fut<'_, Option<String>> {
         Box::pin(self.read_identity())
+    }
+
+    fn lineage(&self) -> Fut<'_, Option<String>> {
+        Box::pin(async {
+            let identity = self.read_identity().await?.unwrap_or_default();
+            admin::rollback::lineage(&self.endpoint, &self.options, &identity).await.map(Some)
+        })
+    }
+
+    fn rollback<'a>(&'a self, lineage: Option<&'a str>, reached: &'a Checkpoint) -> Fut<'a, Option<String>> {
+        Box::pin(async move {
+            let Some((known, now)) = lineage.zip(self.lineage().await?) else { return Ok(None) };
+            admin::rollback::sign(&self.endpoint, &self.options, known, &now, reached).await
+        })
+    }
+
+    fn server_findings<'a>(&'a self, storage: &'a serde_json::Value) -> Fut<'a, Vec<Finding>> {
+        Box::pin(admin::server_role::findings(&self.endpoint, &self.options, storage))
     }
 
     fn findings(&self) -> Fut<'_, Vec<Finding>> {

@@ -3,15 +3,19 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use driftless_core::error::Result;
 use driftless_core::model::Finding;
+use rusqlite::ErrorCode;
 use rustix::fs::{Access, access};
 
 use crate::clock::now;
 use crate::fault::fault;
 use crate::open::locate;
 use crate::options::{Journal, Options, Role, Sync};
+use crate::reader::FileReader;
 use crate::source::differ::check_item_count;
 use crate::time;
 
@@ -77,6 +81,28 @@ fn check_source(options: &Options, found: &mut Vec<Finding>) -> Result<()> {
         ));
     }
     Ok(())
+}
+
+/// LIMIT: how long the integrity check may take. It can keep Teleport from writing meanwhile.
+const INTEGRITY: Duration = Duration::from_secs(1);
+
+/// Returns whether SQLite's integrity check finds damage within [`INTEGRITY`]. Blocks.
+pub(crate) fn is_damaged(reader: &FileReader) -> Result<bool> {
+    const ATTEMPT: &str = "check the integrity of the file";
+    reader.read(ATTEMPT, |view| {
+        let ((done, ended), handle) = (mpsc::channel::<()>(), view.connection.get_interrupt_handle());
+        let verdict = std::thread::scope(|scope| {
+            let _done = done;
+            scope.spawn(move || {
+                (ended.recv_timeout(INTEGRITY) == Err(RecvTimeoutError::Timeout)).then(|| handle.interrupt())
+            });
+            view.connection.query_row("pragma integrity_check(1)", [], |row| row.get::<_, String>(0))
+        });
+        match verdict {
+            Err(error) if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) => Ok(false),
+            verdict => verdict.map(|verdict| verdict != "ok").map_err(|error| fault(ATTEMPT, error)),
+        }
+    })
 }
 
 /// Checks a destination, and returns the problems that it finds. Blocks.

@@ -4,11 +4,12 @@ use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 
 use driftless_core::endpoint::{Inspect, SinkEndpoint, SourceEndpoint};
-use driftless_core::error::Result;
-use driftless_core::model::Finding;
+use driftless_core::error::{Fault, Result};
+use driftless_core::model::{Checkpoint, Finding};
 use driftless_core::source::Fut;
 
 use crate::open::locate;
+use crate::reader::{FileReader, blocking};
 use crate::{Options, Role, SqliteSink, SqliteSource, SqliteStore, check};
 
 pub(crate) fn source(options: &Options) -> Result<SourceEndpoint> {
@@ -41,6 +42,12 @@ struct SqliteSide {
     role: Role,
 }
 
+impl SqliteSide {
+    fn reader(&self) -> FileReader {
+        FileReader::new(&self.options.file(), self.options.busy_timeout, false)
+    }
+}
+
 impl Inspect for SqliteSide {
     /// Returns the device and inode number of the file. All links to the file share them.
     fn identity(&self) -> Fut<'_, Option<String>> {
@@ -49,6 +56,20 @@ impl Inspect for SqliteSide {
             metadata.map(|metadata| format!("sqlite {}/{}", metadata.dev(), metadata.ino()))
         });
         Box::pin(async { identity })
+    }
+
+    fn rollback<'a>(&'a self, _: Option<&'a str>, reached: &'a Checkpoint) -> Fut<'a, Option<String>> {
+        let (reader, reached) = (self.reader(), reached.clone());
+        Box::pin(blocking(move || Ok(crate::source::rollback(&reader, &reached)?.map(str::to_owned))))
+    }
+
+    fn damage(&self) -> Fut<'_, Option<String>> {
+        let reader = self.reader();
+        Box::pin(blocking(move || match check::is_damaged(&reader) {
+            Ok(false) => Ok(None),
+            Err(error) if error.fault() != Fault::Corrupt => Err(error),
+            Ok(true) | Err(_) => Ok(Some("its file fails `pragma integrity_check`".to_owned())),
+        }))
     }
 
     fn findings(&self) -> Fut<'_, Vec<Finding>> {

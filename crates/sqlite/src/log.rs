@@ -176,6 +176,19 @@ pub fn judge(cursor: &LogPosition, elapsed: Option<i128>, look: &LogState) -> Ve
     })
 }
 
+/// Returns the sign that the file is older than `cursor`, if it shows one. The file need not be the one that was read.
+pub(crate) fn rollback(cursor: &LogPosition, look: &LogState) -> Option<&'static str> {
+    if cursor.id > 0 && look.created_at_position == Some(cursor.created) {
+        return None;
+    }
+    // Teleport removes the oldest events first.
+    if look.ends.is_some_and(|(first, _)| first.id <= cursor.id && first.created < cursor.created) {
+        return Some("its log lacks the last change that driftless read, and has older ones");
+    }
+    let is_set_back = cursor.seen.is_some_and(|seen| look.counter.wrapping_sub(seen.counter).cast_signed() < 0);
+    is_set_back.then_some("its file has had fewer commits than the one that driftless read")
+}
+
 pub(crate) const GAP: &str = "changes are missing in the log after the last one that driftless read";
 const BY_HAND: &str = "the file was changed without an event, for example with `sqlite3`";
 

@@ -8,6 +8,7 @@ use rusqlite::types::{ToSqlOutput, ValueRef};
 
 use crate::body::Body;
 use crate::fault::fault;
+use crate::time;
 
 struct Entry {
     key_end: usize,
@@ -32,7 +33,16 @@ impl Rows {
         };
         self.bytes.extend_from_slice(key);
         let key_end = self.bytes.len();
-        let body = Body { modified: cell(1)?, expires: cell(2)?, value: cell(3)?, revision: cell(4)? };
+        // Every version of Teleport reads the old form of a time. The form of version 19 has more than one space.
+        let stored = cell(2)?;
+        let old_form = match stored {
+            ValueRef::Text(text) if text.get(11..).is_some_and(|rest| rest.contains(&b' ')) => {
+                time::parse(text).map(time::format)
+            }
+            _ => None,
+        };
+        let expires = old_form.as_deref().map_or(stored, ValueRef::from);
+        let body = Body { modified: cell(1)?, expires, value: cell(3)?, revision: cell(4)? };
         body.encode(&mut self.bytes)?;
         self.entries.push(Entry { key_end, end: self.bytes.len(), op: Op::Put, at: body.modified_at() });
         Ok(())

@@ -6,23 +6,20 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use aws_lc_rs::digest::{SHA256, digest};
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use driftless_core::convert::Bodies;
 use driftless_core::error::Result;
 use driftless_core::model::Row;
 use driftless_core::pages::Pages;
 use driftless_core::store::{Range, Store};
+use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::server::ParsedCertificate;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
 
+use crate::authority::{Authority, Keys};
 use crate::filter::classes;
+use crate::freeze::WritingRole;
 
 /// The key of the cluster's name and identity.
 const NAME: &[u8] = b"/cluster_configuration/name";
@@ -30,10 +27,9 @@ const NAME: &[u8] = b"/cluster_configuration/name";
 const AUTHORITIES: &str = "/authorities/";
 /// The authorities without which no client can connect. Which other types exist depends on the version of Teleport.
 const NEEDED: [&str; 2] = ["host", "user"];
-/// The key ranges that hold the authorities and the cluster's name. No item's key equals a bound, so it does not matter
-/// whether a store includes the bounds in a scan.
-const NEEDED_KEYS: [(&[u8], &[u8]); 2] =
-    [(b"/authorities/", b"/authorities0"), (b"/cluster_configuration/", b"/cluster_configuration0")];
+/// The prefixes of the items that say how a cluster is configured, and which servers it has.
+const SETTINGS: [&str; 5] =
+    ["/authentication/", "/authservers/", "/backend_info/", "/cluster_configuration/", "/proxies/"];
 /// LIMIT: how many key ranges are read at the same time, and the size of one page of rows in bytes.
 const AT_ONCE: usize = 8;
 const PAGE_BYTES: usize = 1 << 20;
@@ -52,33 +48,6 @@ pub struct Contents {
     pub items: Option<u64>,
     /// Number of items of each class, such as `roles`.
     pub classes: BTreeMap<String, u64>,
-}
-
-/// A certificate authority.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Authority {
-    /// The type, such as `host`.
-    #[serde(rename = "type")]
-    pub kind: String,
-    /// The name of the authority's cluster: the store's own cluster, or a trusted cluster.
-    pub cluster: String,
-    /// The pins (hashes of the public keys) of the authority's certificates, as `tctl status` prints them.
-    pub pins: Vec<String>,
-    /// How its private keys are stored.
-    pub keys: Keys,
-}
-
-/// How the private keys of an authority are stored.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Keys {
-    /// The store has no private key.
-    #[default]
-    Missing,
-    /// The store has the private keys.
-    Stored,
-    /// The keys are in a key management service or a hardware module, and the store only names them.
-    Elsewhere,
 }
 
 impl Contents {
@@ -104,23 +73,21 @@ impl Contents {
         NEEDED.iter().filter_map(refusal).collect()
     }
 
-    /// Returns the types of the authorities whose private keys are in a key management service.
-    pub fn kept_elsewhere(&self) -> Vec<&str> {
-        let elsewhere = self.authorities.iter().filter(|one| one.keys == Keys::Elsewhere);
-        elsewhere.map(|one| one.kind.as_str()).collect()
+    /// Returns the authorities of the cluster itself, without those of trusted clusters.
+    pub fn own(&self) -> impl Iterator<Item = &Authority> {
+        self.authorities.iter().filter(|one| one.cluster == self.cluster)
     }
 
-    /// Returns warnings about problems that an auth server may have after it has started on this store.
-    pub fn warnings(&self) -> Vec<String> {
-        let kinds = self.kept_elsewhere();
-        if kinds.is_empty() {
-            return Vec::new();
-        }
-        vec![format!(
-            "the private keys of these authorities are in a key management service: {}; make sure that the new auth \
-             servers reach it and that it is not in the lost region",
-            kinds.join(", ")
-        )]
+    /// Returns the types of the authorities of `earlier` that are gone, or have other keys without a rotation.
+    pub fn replaced_since<'e>(&self, earlier: &'e Self) -> Vec<&'e str> {
+        let replaced = earlier.own().filter(|known| !self.own().any(|one| one.continues(known)));
+        replaced.map(|known| known.kind.as_str()).collect()
+    }
+
+    /// Returns the types of the authorities whose private keys are in a key management service.
+    pub fn kept_elsewhere(&self) -> Vec<&str> {
+        let elsewhere = self.own().filter(|one| one.keys == Keys::Elsewhere);
+        elsewhere.map(|one| one.kind.as_str()).collect()
     }
 
     fn note(&mut self, row: Row<'_>, bodies: &dyn Bodies) -> Result<()> {
@@ -135,12 +102,7 @@ impl Contents {
         let resource: Value = serde_json::from_slice(&value).unwrap_or_default();
         match authority.and_then(|rest| rest.split_once('/')) {
             Some(("deactivated", _)) => {}
-            Some((kind, cluster)) => self.authorities.push(Authority {
-                kind: kind.to_owned(),
-                cluster: cluster.to_owned(),
-                pins: pins(&resource["spec"]["active_keys"]["tls"]),
-                keys: keys(&resource["spec"]["active_keys"]),
-            }),
+            Some((kind, cluster)) => self.authorities.push(Authority::new(kind, cluster, &resource)),
             None if row.key == NAME => {
                 let text = |key: &str| resource["spec"][key].as_str().filter(|text| !text.is_empty());
                 self.cluster = text("cluster_name").unwrap_or_default().to_owned();
@@ -178,18 +140,85 @@ pub async fn read(store: &dyn Store, bodies: &dyn Bodies) -> Result<Contents> {
 /// # Errors
 /// As [`read`].
 pub async fn read_with_timeout(store: &dyn Store, bodies: &dyn Bodies, timeout: Duration) -> Result<Contents> {
-    let needed = async {
-        let mut ranges = Vec::new();
-        let whole = store.ranges(1).await?;
-        for name in NEEDED_KEYS.iter().filter_map(|(from, to)| whole.first()?.part(from, to)) {
-            ranges.push(store.range(&name).await?);
-        }
-        scan(store, bodies, &ranges).await
-    };
+    let needed = read_authorities(store, bodies);
     let (needed, all) = tokio::join!(needed, tokio::time::timeout(timeout, read(store, bodies)));
     let Contents { cluster, id, authorities, .. } = needed?;
     let Contents { items, classes, .. } = all.unwrap_or_else(|_| Ok(Contents::default()))?;
     Ok(Contents { cluster, id, authorities, items, classes })
+}
+
+/// Reads only the cluster's name and its authorities.
+///
+/// # Errors
+/// As [`read`].
+pub async fn read_authorities(store: &dyn Store, bodies: &dyn Bodies) -> Result<Contents> {
+    let ranges = below(store, &[AUTHORITIES, "/cluster_configuration/"]).await?;
+    Ok(Contents { items: None, classes: BTreeMap::new(), ..scan(store, bodies, &ranges).await? })
+}
+
+/// The resources that say how a cluster is configured, and which servers it has. Some hold secrets.
+#[derive(Default)]
+pub struct ClusterSettings(pub(crate) BTreeMap<String, Value>);
+
+impl ClusterSettings {
+    /// Reads them from a store.
+    ///
+    /// # Errors
+    /// As [`read`].
+    pub async fn read(store: &dyn Store, bodies: &dyn Bodies) -> Result<Self> {
+        resources(store, bodies, &SETTINGS, Some).await.map(Self)
+    }
+
+    /// Returns the resource under `key`, or null.
+    pub(crate) fn get(&self, key: &str) -> &Value {
+        self.0.get(key).unwrap_or(&Value::Null)
+    }
+
+    /// Returns a field in `spec` of the resources below `prefix`.
+    pub(crate) fn each<'s>(&'s self, prefix: &'s str, field: &'s str) -> impl Iterator<Item = &'s Value> {
+        self.0.iter().filter(move |(key, _)| key.starts_with(prefix)).map(move |(_, resource)| &resource["spec"][field])
+    }
+}
+
+/// Reads the roles that may change the cluster.
+///
+/// # Errors
+/// As [`read`].
+pub async fn writing_roles(store: &dyn Store, bodies: &dyn Bodies) -> Result<Vec<WritingRole>> {
+    Ok(resources(store, bodies, &["/roles/"], |role| WritingRole::of(&role)).await?.into_values().collect())
+}
+
+/// Returns what `pick` makes of each resource below `prefixes`.
+async fn resources<T>(
+    store: &dyn Store,
+    bodies: &dyn Bodies,
+    prefixes: &[&str],
+    pick: fn(Value) -> Option<T>,
+) -> Result<BTreeMap<String, T>> {
+    let one = |range: Range| async move {
+        let (mut pages, mut found) = (Pages::new(store, &range, PAGE_BYTES), Vec::new());
+        while let Some(page) = pages.next().await? {
+            for row in page.rows() {
+                let resource = serde_json::from_slice(&bodies.value(row)?.unwrap_or_default()).ok().and_then(pick);
+                found.extend(resource.map(|resource| (String::from_utf8_lossy(row.key).into_owned(), resource)));
+            }
+        }
+        Result::Ok(found)
+    };
+    Ok(try_join_all(below(store, prefixes).await?.into_iter().map(one)).await?.into_iter().flatten().collect())
+}
+
+/// Returns the key ranges of `prefixes`, which end with a slash. No item's key equals a bound, so it does not matter
+/// whether a store includes the bounds in a scan.
+async fn below(store: &dyn Store, prefixes: &[&str]) -> Result<Vec<Range>> {
+    let (whole, mut ranges) = (store.ranges(1).await?, Vec::new());
+    for prefix in prefixes {
+        let end = format!("{}0", prefix.trim_end_matches('/'));
+        if let Some(name) = whole.first().and_then(|whole| whole.part(prefix.as_bytes(), end.as_bytes())) {
+            ranges.push(store.range(&name).await?);
+        }
+    }
+    Ok(ranges)
 }
 
 async fn scan(store: &dyn Store, bodies: &dyn Bodies, ranges: &[Range]) -> Result<Contents> {
@@ -199,40 +228,10 @@ async fn scan(store: &dyn Store, bodies: &dyn Bodies, ranges: &[Range]) -> Resul
         while let Some(page) = pages.next().await? {
             page.rows().try_for_each(|row| contents.note(row, bodies))?;
         }
-        Ok(contents)
+        Result::Ok(contents)
     };
-    let parts = stream::iter(ranges).map(one).buffer_unordered(AT_ONCE);
-    let mut all = parts.try_fold(Contents::default(), async |all, part| Ok(all.add(part))).await?;
+    let parts = stream::iter(ranges.iter().map(one).collect::<Vec<_>>()).buffer_unordered(AT_ONCE);
+    let mut all = parts.try_collect::<Vec<_>>().await?.into_iter().fold(Contents::default(), Contents::add);
     all.authorities.sort_by(|one, other| (&one.kind, &one.cluster).cmp(&(&other.kind, &other.cluster)));
     Ok(all)
-}
-
-/// Returns how the private keys of an authority are stored. `active` is the JSON of its active key pairs.
-fn keys(active: &Value) -> Keys {
-    let pairs = ["tls", "ssh", "jwt"].into_iter().filter_map(|kind| active[kind].as_array()).flatten();
-    // Type 0 means that the field holds the key itself. Teleport omits a type that is 0.
-    let state = |pair: &Value| {
-        let is_raw = ["key_type", "private_key_type"].iter().all(|name| pair[name].as_u64().unwrap_or(0) == 0);
-        let has_key = ["key", "private_key"].iter().any(|name| pair[name].as_str().is_some_and(|key| !key.is_empty()));
-        match (has_key, is_raw) {
-            (false, _) => Keys::Missing,
-            (true, true) => Keys::Stored,
-            (true, false) => Keys::Elsewhere,
-        }
-    };
-    // One usable key pair is enough: a rotation adds others.
-    let states: Vec<Keys> = pairs.map(state).collect();
-    [Keys::Stored, Keys::Elsewhere].into_iter().find(|wanted| states.contains(wanted)).unwrap_or_default()
-}
-
-/// Returns the pins of the certificates in `pairs`: the SHA-256 hash of each public key.
-fn pins(pairs: &Value) -> Vec<String> {
-    let pin = |pair: &Value| {
-        let pem = BASE64_STANDARD.decode(pair["cert"].as_str()?).ok()?;
-        let certificate = CertificateDer::from_pem_slice(&pem).ok()?;
-        let parsed = ParsedCertificate::try_from(&certificate).ok()?;
-        let hash = digest(&SHA256, &parsed.subject_public_key_info());
-        Some(format!("sha256:{}", hex::encode(hash)))
-    };
-    pairs.as_array().into_iter().flatten().filter_map(pin).collect()
 }

@@ -165,13 +165,22 @@ impl ClusterGuard {
     /// When the destination does not answer.
     pub async fn promotion(&self) -> Result<Option<Promotion>> {
         let Some(there) = self.watched.sink.promotion().await?.filter(Promotion::is_live) else { return Ok(None) };
-        if let Some(source) = &self.watched.source {
-            let here = tokio::time::timeout(self.watched.source_timeout, source.promotion()).await;
-            if matches!(here, Ok(Ok(Some(here))) if here.supersedes(&there)) {
-                return Ok(None);
-            }
-        }
-        Ok(Some(there))
+        let has_moved = self.source_promotion().await.is_some_and(|here| here.supersedes(&there));
+        Ok((!has_moved).then_some(there))
+    }
+
+    /// Returns the source's promotion record, if it has one and answers.
+    async fn source_promotion(&self) -> Option<Promotion> {
+        tokio::time::timeout(self.watched.source_timeout, self.watched.source.as_ref()?.promotion()).await.ok()?.ok()?
+    }
+
+    /// Returns the auth servers that have a heartbeat in the destination, each with the time at which it expires.
+    ///
+    /// # Errors
+    /// When the destination does not answer.
+    pub async fn sink_servers(&self) -> Result<BTreeMap<String, Micros>> {
+        let heartbeats = read(self.watched.sink_items.as_ref(), &OnceLock::new()).await?;
+        Ok(heartbeats.iter().map(|heartbeat| (name(heartbeat), heartbeat.until)).collect())
     }
 
     /// Returns the auth servers of the source whose last heartbeat is still valid, each with the time when it was last
@@ -209,8 +218,7 @@ impl ClusterGuard {
             Fault::Live,
             format!(
                 "cannot write to the destination of {pipeline}: it was promoted at {at:.0}, so your cluster now runs \
-                 on it, and driftless writes nothing there; to copy the cluster back, use the configuration that \
-                 `driftless reverse` prints"
+                 on it, and driftless writes nothing there; to copy the cluster back, run `driftless failback`"
             ),
         ))
     }
@@ -229,7 +237,12 @@ impl ClusterGuard {
             let asked = self.ask_source().await;
             if let Some(heartbeat) = suspect() {
                 let is_certain = asked.is_ok() || (self.has_checked() && self.copies(&heartbeat));
-                return Err(if is_certain { self.refusal(&heartbeat, now) } else { self.uncertain_error(&heartbeat) });
+                let is_split = asked.is_ok() && self.source_promotion().await.is_some_and(|there| there.is_live());
+                return Err(if is_certain {
+                    self.refusal(&heartbeat, now, is_split)
+                } else {
+                    self.uncertain_error(&heartbeat)
+                });
             }
         }
         self.seen().before = Some(there.into_iter().map(|heartbeat| (heartbeat.server, heartbeat.until)).collect());
@@ -259,9 +272,20 @@ impl ClusterGuard {
         Ok(())
     }
 
-    fn refusal(&self, heartbeat: &Heartbeat, now: Micros) -> Error {
+    /// `is_split` says that a promotion has moved the cluster to the source.
+    fn refusal(&self, heartbeat: &Heartbeat, now: Micros, is_split: bool) -> Error {
         let (pipeline, server) = (&self.watched.pipeline, name(heartbeat));
         let (seen, until) = (time(now.min(heartbeat.until - VALID)), time(heartbeat.until));
+        if is_split {
+            return Error::new(
+                Fault::Live,
+                format!(
+                    "cannot write to the destination of {pipeline}: two clusters are running: stop {server} on the old \
+                     backend, with `systemctl disable --now teleport`; it was last alive at {seen}, so try again after \
+                     {until}"
+                ),
+            );
+        }
         Error::new(
             Fault::Live,
             format!(

@@ -21,6 +21,8 @@ use driftless_core::convert::{Codec, Converter, LeftOut, Verdict, same_item};
 use driftless_core::error::Result;
 use driftless_core::model::{Micros, Row};
 
+use crate::authority;
+
 /// The key under which Teleport stores a cluster's identity, at the cluster's first start.
 const CLUSTER_NAME_KEY: &[u8] = b"/cluster_configuration/name";
 
@@ -109,6 +111,18 @@ impl Converter for Items {
 
     fn identity_key(&self) -> Option<&'static [u8]> {
         (!self.source.is_sliced()).then_some(CLUSTER_NAME_KEY)
+    }
+
+    fn vital_keys(&self, row: Row<'_>) -> Result<Vec<String>> {
+        let resource: serde_json::Value = serde_json::from_slice(&self.sink.item(row)?.value).unwrap_or_default();
+        let Some(cluster) = resource["spec"]["cluster_name"].as_str() else { return Ok(Vec::new()) };
+        Ok(authority::TYPES.iter().map(|kind| format!("/authorities/{kind}/{cluster}")).collect())
+    }
+
+    fn is_intact(&self, row: Row<'_>, from_sink: bool) -> Result<bool> {
+        let side = if from_sink { &self.sink } else { &self.source };
+        let resource = serde_json::from_slice(&side.item(row)?.value).unwrap_or_default();
+        Ok(!authority::keys(&resource).is_empty())
     }
 
     fn identity(&self, row: Row<'_>, from_sink: bool) -> Result<Option<String>> {

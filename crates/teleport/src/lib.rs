@@ -2,12 +2,16 @@
 //!
 //! Start with [`cluster`], which reads a cluster's name and certificate authorities. [`items`] converts the cluster's
 //! state between backends, and [`audit`] its audit events. [`filter`] leaves out, renames and masks resources. [`init`]
-//! reads `teleport.yaml` and Helm values. [`guard`] keeps a pipeline from writing over a running cluster.
+//! reads `teleport.yaml` and Helm values, and [`standby`] checks those of the second cluster. [`guard`] keeps a
+//! pipeline from writing over a running cluster.
 #![warn(unreachable_pub)]
 
 pub mod audit;
+pub mod authority;
 pub mod cluster;
 pub mod filter;
+pub mod freeze;
 pub mod guard;
 pub mod init;
 pub mod items;
+pub mod standby;

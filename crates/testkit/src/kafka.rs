@@ -250,7 +250,8 @@ pub fn site(name: &str, src: &str, dst: &str, more: &str) -> Site {
 
 /// Returns the status of all streams of a site.
 pub fn streams(site: &Site) -> Vec<Value> {
-    site.run("status", &["--json"]).json()["pipelines"].as_array().unwrap().clone()
+    let parts = |total: &Value| total["partitions"].as_array().cloned().unwrap_or_else(|| vec![total.clone()]);
+    site.run("status", &["--json"]).json()["pipelines"].as_array().unwrap().iter().flat_map(parts).collect()
 }
 
 /// Waits until all streams of an applier have everything that its topic has now.

@@ -268,9 +268,9 @@ pub fn has_passed(status: &Value, head: u64) -> bool {
 }
 
 impl Finished {
-    /// The last line of stdout, as JSON.
+    /// The last result on stdout, as JSON. The steps after a receipt are none.
     pub fn json(&self) -> Value {
-        let last = self.stdout.lines().last().unwrap_or_default();
+        let last = self.stdout.lines().rfind(|line| !line.starts_with(r#"{"event":"steps""#)).unwrap_or_default();
         serde_json::from_str(last).unwrap_or_else(|error| panic!("{error}: {:?}\n{}", self.stdout, self.stderr))
     }
 }

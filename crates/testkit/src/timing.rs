@@ -32,15 +32,16 @@ pub fn timing() -> Timing {
         offsets: millis(1_000),
         rescan: millis(200),
         settle: millis(250),
+        quiet: millis(100),
     };
     let limits = Limits {
-        // A process that follows a dead owner sits these two out, so they cannot be long. A live owner shows itself four times
-        // as often as in production, which is its margin on a busy machine.
+        // A process that follows a dead owner sits these two out, so they cannot be long. A live owner shows itself
+        // four times as often as in production, which is its margin on a busy machine.
         takeover: usual.takeover,
         owner_watch: usual.owner_watch,
         status: long,
         answer: long,
-        lost_source: long,
+
         facts: long,
         silence: long,
         progress: 2 * long,

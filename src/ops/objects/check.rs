@@ -11,9 +11,9 @@ use driftless_objects::store::Object;
 use driftless_objects::transfer::requests;
 use futures_util::TryStreamExt as _;
 
+#[cfg(feature = "buckets")]
 use crate::config::ObjectPipeline;
 use crate::ops::objects::{ObjectRoute, difference};
-use crate::ops::outcome::Policy;
 
 /// LIMIT: how long `check` counts objects. In that time S3 lists about 100 000.
 const COUNTING: Duration = Duration::from_secs(30);
@@ -111,20 +111,13 @@ async fn cost(route: &ObjectRoute) -> Result<Vec<Finding>> {
     Ok(warnings.chain([counts]).collect())
 }
 
-/// Returns the IAM policies of the sides that are in S3.
+/// Returns the IAM policies for the source, for the destination, and for auth servers, where these are in S3.
 #[cfg(feature = "buckets")]
-pub(crate) fn policies(pipeline: &ObjectPipeline) -> Vec<Policy> {
+pub(crate) fn policies(ObjectPipeline { src, dst, .. }: &ObjectPipeline) -> [Option<serde_json::Value>; 3] {
     use driftless_objects::bucket::iam::{User, policy};
-    let ObjectPipeline { name, src, dst, .. } = pipeline;
-    let servers = policy(dst, User::AuthServer).filter(|_| dst.layout == Layout::Recordings);
-    let all = [("src", policy(src, User::Reader)), ("dst", policy(dst, User::Writer)), ("auth_servers", servers)];
-    let named =
-        |(side, policy): (&str, Option<_>)| Some(Policy { name: name.clone(), side: side.into(), policy: policy? });
-    all.into_iter().filter_map(named).collect()
-}
-
-/// Returns no policies, because this build has no buckets.
-#[cfg(not(feature = "buckets"))]
-pub fn policies(_: &ObjectPipeline) -> Vec<Policy> {
-    Vec::new()
+    [
+        policy(src, User::Reader),
+        policy(dst, User::Writer),
+        policy(dst, User::AuthServer).filter(|_| dst.layout != Layout::Raw),
+    ]
 }

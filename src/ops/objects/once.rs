@@ -172,16 +172,22 @@ pub(crate) async fn probe(route: &ObjectRoute) -> Result<()> {
 }
 
 /// Returns the receipt of `promote`. `answer` is the result of [`probe`]. Unless `dry_run` is set, first stops the
-/// pipeline and copies the last objects. Never fails: objects must not keep a cluster from starting. The receipt names
-/// what may be missing.
-pub(crate) async fn promote(route: &ObjectRoute, answer: &Result<()>, dry_run: bool) -> Receipt {
+/// pipeline and, if the source `is_used`, copies the last objects. Never fails: objects must not keep a cluster from
+/// starting. The receipt names what may be missing.
+pub(crate) async fn promote(route: &ObjectRoute, answer: &Result<()>, is_used: bool, dry_run: bool) -> Receipt {
     let (name, begun) = (&route.pipeline.name, Instant::now());
-    let mut receipt = Receipt { pipeline: name.clone(), promoted: !dry_run, ..Receipt::default() };
+    let mut receipt = Receipt {
+        pipeline: name.clone(),
+        promoted: !dry_run,
+        source_used: is_used && answer.is_ok(),
+        ..Receipt::default()
+    };
     let ownership = if dry_run { None } else { Some(promote::own(&route.local, &route.timing.limits).await) };
     let (mut tally, mut is_whole) = (Tally::default(), false);
     match (answer, ownership) {
-        (Err(error), _) => (receipt.source, receipt.source_error) = (Source::Lost, Some(error.to_string())),
+        (Err(error), _) => (receipt.source, receipt.source_detail) = (Source::Silent, Some(error.to_string())),
         (Ok(()), None) => {}
+        (Ok(()), Some(Ok(_))) if !is_used => {}
         (Ok(()), Some(Err(error))) => receipt.warnings.push(error.to_string()),
         (Ok(()), Some(Ok(_ownership))) => {
             match tokio::time::timeout(route.timing.limits.last_pass, copy_all(route, &mut tally)).await {
@@ -203,7 +209,7 @@ pub(crate) async fn promote(route: &ObjectRoute, answer: &Result<()>, dry_run: b
         receipt.warnings.push(what.to_owned());
     }
     if !is_whole && !dry_run {
-        receipt.warnings.push(format!("to copy the rest, run `driftless clone -p {name}` when the source answers"));
+        receipt.warnings.push(format!("`driftless failback` copies the rest, and so does `driftless clone -p {name}`"));
     }
     receipt.seconds = begun.elapsed().as_secs_f64();
     receipt

@@ -1,21 +1,24 @@
-//! Lets the copies catch up before a promotion. If the source answers, also compares both sides.
+//! Lets the copies catch up before a promotion. If the source is used, also compares both sides.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Checkpoint;
+use driftless_core::model::{Checkpoint, PipelineRecord, Slice};
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::Limits;
+use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_engine::plan::Plan;
+use driftless_engine::reason::Reason;
 use driftless_engine::status::{Phase, Status, StatusHandle};
-use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, Pipeline};
+use super::Replica;
+use crate::config::{Config, Lanes, Pipeline};
 use crate::ops::control::{self, Request};
 use crate::ops::local::Local;
 use crate::ops::owner::{self, Ownership};
-use crate::ops::promote::{Receipt, Source, promotion};
+use crate::ops::promote::{Receipt, promotion};
 use crate::ops::route::Route;
 use crate::ops::run::Pipelines;
 use crate::ops::{shared, status, verify};
@@ -81,6 +84,8 @@ enum Goal {
     Head(u64),
     /// Everything up to this position, where the journal ends.
     Journal(Checkpoint),
+    /// Everything up to this position of a topic, whichever process applies it.
+    Topic(Checkpoint),
 }
 
 impl Goal {
@@ -89,144 +94,156 @@ impl Goal {
             Self::Head(heads) => {
                 status.consistent && status.heads >= *heads && status.lag.is_some_and(|lag| lag.is_zero())
             }
-            Self::Journal(end) => status.frontier.covers_open_partitions(end),
+            Self::Journal(end) | Self::Topic(end) => status.frontier.covers_open_partitions(end),
         }
     }
 }
 
-/// Runs the pipelines until each copy has all changes that are still available. If a source answers, also compares it
-/// with its copy, except for audit events. Returns whether any pipeline had to run.
+/// Runs the pipelines until each replica has all changes that are available and can be trusted. Compares each source
+/// that is used with its replica. Returns whether any pipeline had to run.
 ///
 /// # Errors
-/// Transient, if a copy makes no progress. Config, if a copy differs from its source.
-pub(crate) async fn catch_up(config: &Config, receipts: &mut [Receipt]) -> Result<bool> {
-    let (mut goals, mut has_everything) = (Vec::new(), true);
-    for (pipeline, receipt) in config.pipelines.iter().zip(&mut *receipts) {
-        goals.push(match receipt.source {
-            Source::Answers => Goal::Head(2),
-            Source::Lost => Goal::Journal(
-                shared::captured(config, pipeline)
-                    .unwrap_or_else(|error| {
-                        receipt.warnings.push(format!("cannot read the end of the journal: {error}"));
-                        None
-                    })
-                    .unwrap_or_default(),
-            ),
-        });
-        let route = Route::open(config, pipeline)?;
-        let record = status::inspect(&route).await?;
-        let frontier = record.as_ref().map(|record| record.frontier()).unwrap_or_default();
-        let needs_source =
-            record.is_none_or(|record| matches!(status::next_step(&record, &route.scope.extent), Plan::Begin { .. }));
-        if let Some(Goal::Journal(end)) = goals.last_mut()
-            && needs_source
-            && !frontier.covers_open_partitions(end)
-        {
-            *end = Checkpoint::default();
-            let why = "the journal was not applied: the replica has no position in it for these settings";
-            receipt.warnings.push(why.to_owned());
+/// Transient, if a replica makes no progress. Config, if it differs from its source, or if that is written.
+pub(super) async fn catch_up(config: &Config, replicas: &mut [&mut Replica]) -> Result<bool> {
+    let (mut running, mut goals, mut lost) =
+        (Config { pipelines: Vec::new(), ..config.taking_over() }, Vec::new(), Vec::new());
+    for (index, Replica { slices, receipt, has_topic, .. }) in replicas.iter_mut().map(|one| &mut **one).enumerate() {
+        let mut is_behind = false;
+        for pipeline in &*slices {
+            let route = Route::open(config, pipeline)?;
+            let goal = goal(config, &route, *has_topic, receipt).await?;
+            is_behind |= goal.is_some();
+            lost.extend((!receipt.source_used && !*has_topic).then(|| pipeline.name.clone()));
+            goals.push((index, route, goal));
         }
-        // Another `promote` marks the copy before it removes the record, so read them in the opposite order.
-        has_everything &= matches!(goals.last(), Some(Goal::Journal(end)) if frontier.covers_open_partitions(end))
-            || promotion::read(&route).await?.is_some();
+        // Another number of lanes would begin a resync.
+        running
+            .pipelines
+            .extend(slices.iter().filter(|_| is_behind).map(|one| Pipeline { lanes: Lanes::Auto, ..one.clone() }));
     }
-    if has_everything {
-        return Ok(false);
-    }
-    let lost = receipts.iter().filter(|receipt| receipt.source == Source::Lost).map(|receipt| &*receipt.pipeline);
-    let mut running = config.taking_over();
-    // Another number of lanes would begin a resync.
-    running.pipelines.iter_mut().for_each(|pipeline| pipeline.lanes = crate::config::Lanes::Auto);
-    let work = Pipelines::open(&Arc::new(running), &lost.collect::<Vec<_>>())?;
-    let statuses: Vec<_> = work.statuses().iter().map(|(status, _)| status.clone()).collect();
-    let stop = CancellationToken::new();
-    let mut running = Box::pin(work.run(stop.clone()));
+    let has_run = !running.pipelines.is_empty();
+    let work = Pipelines::open(&Arc::new(running), &lost.iter().map(String::as_str).collect::<Vec<_>>())?;
+    let statuses: HashMap<_, _> = work.statuses().into_iter().map(|(status, _)| (status.get().name, status)).collect();
     let all = async {
-        for (pipeline, ((status, goal), receipt)) in
-            config.pipelines.iter().zip(statuses.iter().zip(&goals).zip(receipts))
-        {
-            wait_and_verify(config, pipeline, status, goal, receipt).await?;
+        for (index, route, goal) in &goals {
+            let waited = statuses.get(&route.pipeline.name).zip(goal.as_ref());
+            Box::pin(wait_and_verify(config, route, waited, &mut replicas[*index].receipt)).await?;
         }
         Ok(())
     };
-    let done = tokio::select! {
-        ended = &mut running => {
-            return Err(ended.err().unwrap_or_else(|| Error::transient("a pipeline has stopped; try again")));
-        }
-        done = all => done,
-    };
-    stop.cancel();
-    running.await?;
-    done.map(|()| true)
+    work.run_during(all).await.map(|()| has_run)
 }
 
-/// Waits until one copy has everything and, if the source answers, compares both sides. The pipeline keeps running, so
-/// the copy also gets what is written during the comparison.
+/// Returns what one pipeline must still bring, if anything.
+async fn goal(config: &Config, route: &Route, has_topic: bool, receipt: &mut Receipt) -> Result<Option<Goal>> {
+    // Another `promote` writes its promotion record before it removes this record, so read them in the opposite order.
+    let record = status::inspect(route).await?;
+    if promotion::read(route).await?.is_some() {
+        return Ok(None);
+    }
+    let end = match (has_topic, receipt.source_used) {
+        (false, true) => return Ok(Some(Goal::Head(2))),
+        (true, true) => Ok(Some(status::head(route).await?)),
+        (true, false) => status::head(route).await.map(Some),
+        (false, false) => shared::captured(config, &route.pipeline),
+    };
+    let log = if has_topic { "topic" } else { "journal" };
+    let end =
+        end.inspect_err(|error| receipt.warn(format!("cannot read the end of the {log}: {error}"))).unwrap_or_default();
+    let frontier = record.as_ref().map(PipelineRecord::frontier).unwrap_or_default();
+    let Some(end) = end.filter(|end| !frontier.covers_open_partitions(end)) else { return Ok(None) };
+    let needs_resync = record
+        .is_none_or(|record| matches!(status::next_step(&record, &route.scope.extent), Plan::Begin { .. }))
+        || (has_topic && end.iter().any(|(partition, _)| !frontier.names(partition)));
+    if needs_resync && !receipt.source_used {
+        receipt.warn(format!("the {log} was not applied: the replica has no position in it for these settings"));
+        return Ok(None);
+    }
+    Ok(Some(if has_topic { Goal::Topic(end) } else { Goal::Journal(end) }))
+}
+
+/// Waits until a running pipeline has reached its goal. If the source is used, then compares both sides, and fails if
+/// the source was written meanwhile.
 async fn wait_and_verify(
     config: &Config,
-    pipeline: &Pipeline,
-    status: &StatusHandle,
-    goal: &Goal,
+    route: &Route,
+    running: Option<(&StatusHandle, &Goal)>,
     receipt: &mut Receipt,
 ) -> Result<()> {
-    let (local, limits) = (Local::new(&config.state_dir, &pipeline.name), &config.timing.limits);
-    let arrived =
-        waiting("the last changes to arrive in the replica", wait_for_goal(&local, status, goal, limits)).await;
-    if receipt.source == Source::Lost {
-        if let Err(error) = arrived {
-            receipt.warnings.push(format!("the last changes of the journal are not in the replica: {error}"));
+    const LAST: &str = "the last changes to arrive in the replica";
+    if let Some((status, goal)) = running {
+        match waiting(LAST, wait_for_goal(route, status, goal)).await {
+            Err(error) if !receipt.source_used => {
+                receipt.warn(format!("the last changes that were captured are not in the replica: {error}"))
+            }
+            arrived => arrived?,
         }
+    }
+    if !receipt.source_used {
         return Ok(());
     }
-    arrived?;
-    if pipeline.is_audit() {
-        // A comparison of a year of events would take far longer than a failover may.
-        let name = &pipeline.name;
-        receipt.warnings.push(format!("`promote` skips `driftless verify -p {name}`: audit events take too long"));
-        return Ok(());
-    }
+    let status = running.filter(|(_, goal)| matches!(goal, Goal::Head(_))).map(|(status, _)| status);
+    let writes = status.map(|status| status.get().writes);
     let silent = async {
-        while status.get().silence < limits.progress {
+        while status.is_none_or(|status| status.get().silence < route.timing.limits.progress) {
             tokio::time::sleep(POLL).await;
         }
     };
-    let verified = tokio::select! {
-        compared = Box::pin(verify::verify(config, pipeline, false, 0)) => compared?,
-        () = silent => {
-            return Err(Error::transient("cannot compare both sides: the source has stopped answering; try again"));
-        }
+    let compared = tokio::select! {
+    compared = compare(config, &route.pipeline) => compared,
+    () = silent => return Err(Error::transient("cannot compare both sides: the source has stopped answering; try again")),
     };
-    if verified.left_out > 0 {
-        receipt.warnings.push(format!("the replica lacks {} items that its backend cannot hold", verified.left_out));
+    if let Some(status) = status {
+        waiting(LAST, wait_for_goal(route, status, &Goal::Head(status.get().heads + 2))).await?;
+        let written = (Some(status.get().writes) != writes)
+            .then(|| Fact::SourceWritten("its stream has brought new rows".to_owned()));
+        admit(&format!("promote {}", receipt.pipeline), written, Permissions::default())?;
     }
+    receipt.warnings.extend(compared?);
+    Ok(())
+}
+
+/// Fails if the replica differs from its source. Returns a warning about what was not compared.
+pub(super) async fn compare(config: &Config, pipeline: &Pipeline) -> Result<Option<String>> {
+    let name = Slice::pipeline(&pipeline.name);
+    if pipeline.is_audit() {
+        // A comparison of a year of events would take far longer than a failover may.
+        return Ok(Some(format!("`promote` skips `driftless verify -p {name}`: audit events take too long")));
+    }
+    let verified = Box::pin(verify::verify(config, pipeline, false, 0)).await?;
     if !verified.equal {
         return Err(Error::config(format!(
-            "{}: the replica differs from the source (items: {}); stop any auth server that still writes to the \
-             source, and correct the replica with `driftless verify --repair`",
-            pipeline.name,
+            "{name}: the replica differs from the source (items: {}); `driftless verify` shows how. If the replica is \
+             right, add `--source-lost`. Only if the source is right, overwrite the replica with `driftless verify \
+             --repair`",
             verified.missing + verified.extra + verified.different + verified.unsettled
         )));
     }
-    let goal = Goal::Head(status.get().heads + 2);
-    waiting("the last changes to arrive in the replica", wait_for_goal(&local, status, &goal, &config.timing.limits))
-        .await
+    Ok((verified.left_out > 0)
+        .then(|| format!("the replica lacks {} items that its backend cannot hold", verified.left_out)))
 }
 
 /// Waits until `goal` is reached.
-async fn wait_for_goal(local: &Local, shared: &StatusHandle, goal: &Goal, limits: &Limits) -> Result<()> {
+async fn wait_for_goal(route: &Route, shared: &StatusHandle, goal: &Goal) -> Result<()> {
+    let (local, limits) = (&route.local, &route.timing.limits);
     let (mut last, mut since) = (None, Instant::now());
     let mut timeout = limits.progress;
     while since.elapsed() < timeout {
-        let status = shared.get();
+        let mut status = shared.get();
+        if let Goal::Topic(_) = goal {
+            status.frontier = status::inspect(route).await?.map(|record| record.frontier()).unwrap_or_default();
+        }
         let is_open = matches!(status.phase, Phase::CatchingUp | Phase::Following);
         timeout = match goal {
             Goal::Journal(_) if is_open && status.drained => JOURNAL_TIMEOUT,
-            Goal::Head(_) | Goal::Journal(_) => limits.progress,
+            // Only the source could close the gap.
+            Goal::Journal(_) if status.phase == Phase::Gap => Duration::ZERO,
+            _ => limits.progress,
         };
         if goal.is_reached(&status) {
             return Ok(());
         }
-        if status.phase == Phase::Passive {
+        if status.phase == Phase::Passive && status.reason != Some(Reason::AssignedElsewhere) {
             // A supervisor has started the stopped process again.
             drop(control::ask(local, Request::Stop, limits.answer).await);
         }

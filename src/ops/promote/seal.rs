@@ -6,12 +6,14 @@ use std::time::{Duration, Instant};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{Level, Owner, PipelineRecord, PromotedRole};
+use driftless_teleport::cluster::{self, Contents};
 use futures_util::future::try_join_all;
 
-use crate::config::{Config, Pipeline};
+use super::Replica;
+use crate::config::Config;
 use crate::ops::owner::{self, Ownership};
 use crate::ops::promote::catch_up::own;
-use crate::ops::promote::{Receipt, Source, contents, promotion};
+use crate::ops::promote::{Receipt, contents, promotion};
 use crate::ops::route::Route;
 use crate::ops::view::was_consistent;
 use crate::ops::{status, unchosen_readers};
@@ -21,98 +23,86 @@ const POLL: Duration = Duration::from_millis(50);
 /// LIMIT: attempts to claim the lanes. An attempt fails if another process claims them at the same time.
 const TRIES: u32 = 20;
 
-/// A copy whose pipeline this process owns. While this value lives, no other process of this machine can write to it.
-struct LockedCopy<'c> {
-    pipeline: &'c Pipeline,
-    route: Route,
-    ownership: Ownership,
-    receipt: Receipt,
-}
-
 /// Fences every writer, writes the promotion records, and removes the pipelines' records. `has_run` says whether the
-/// copies have changed since the receipts were made. Calls `done` with each receipt.
+/// replicas have changed since the receipts were made. Calls `done` with each receipt.
 ///
 /// # Errors
-/// Transient, if a lost source answers again, or if a side does not answer.
-pub(crate) async fn seal(
+/// Config, if a replica can no longer carry its cluster. Transient, if it does not answer.
+pub(super) async fn seal(
     config: &Config,
-    receipts: Vec<Receipt>,
+    replicas: Vec<&mut Replica>,
     has_run: bool,
     begun: Instant,
     done: &mut (dyn FnMut(&Receipt) -> Result<()> + Send),
 ) -> Result<()> {
     let mut all = Vec::new();
-    for (pipeline, receipt) in config.pipelines.iter().zip(receipts) {
-        let route = Route::open(config, pipeline)?;
-        let ownership = own(&route.local, &route.timing.limits).await?;
+    for Replica { slices, receipt, .. } in replicas {
+        // While these live, no other process of this machine can write to the replica.
+        let mut owned = Vec::new();
+        for pipeline in &*slices {
+            let route = Route::open(config, pipeline)?;
+            let ownership = own(&route.local, &route.timing.limits).await?;
+            owned.push((route, ownership));
+        }
         // Another `promote` may have finished since the preview. Only its receipt saw the pipeline's records.
-        let receipt = match promotion::read(&route).await? {
-            Some(promotion) => receipt.promoted_earlier(&promotion),
-            None => receipt,
-        };
-        all.push(LockedCopy { pipeline, route, ownership, receipt });
-    }
-    try_join_all(all.iter().filter(|held| !held.receipt.promoted).map(LockedCopy::refuse_returned_source)).await?;
-    for held in all.iter_mut().filter(|held| !held.receipt.promoted) {
-        held.check(has_run).await?;
+        match promotion::read(&owned[0].0).await? {
+            Some(promotion) => *receipt = receipt.promoted_earlier(&promotion),
+            None => fence_and_check(&owned, has_run, receipt).await?,
+        }
         failpoint::reach("promote-fenced");
+        all.push((owned, receipt));
     }
     let with: Vec<String> = config.pipelines.iter().map(|pipeline| pipeline.name.clone()).collect();
     // The stores of the audit events belong to the same cluster.
-    let cluster = all.iter().find_map(|held| held.receipt.contents.id);
-    for LockedCopy { route, receipt, .. } in all.iter_mut().filter(|held| !held.receipt.promoted) {
-        receipt.promoted = true;
+    let cluster = all.iter().find_map(|(_, receipt)| receipt.contents.id);
+    for (owned, receipt) in &mut all {
+        if std::mem::replace(&mut receipt.promoted, true) {
+            continue;
+        }
         receipt.seconds += begun.elapsed().as_secs_f64();
-        let written = serde_json::to_value(&*receipt).map_err(|_| Error::bug("cannot write the receipt"))?;
-        let role = PromotedRole::Live { pipelines: with.clone(), receipt: written };
-        let (cluster, answers) = (receipt.contents.id.or(cluster), receipt.source == Source::Answers);
-        let warning = promotion::set_live(route, role, cluster, answers).await?;
+        let role = PromotedRole::Live { pipelines: with.clone(), receipt: serde_json::json!(receipt) };
+        let warning =
+            promotion::set_live(&owned[0].0, role, receipt.contents.id.or(cluster), receipt.source_used).await?;
         receipt.warnings.extend(warning);
         failpoint::reach("promote-marked");
     }
-    for LockedCopy { route, ownership, receipt, .. } in &mut all {
-        // Remove the record last: as long as it exists, the next `promote` repeats these steps.
-        receipt.warnings.extend(drop_slot(config, route, receipt.source == Source::Lost).await);
-        release(route, ownership.owner()).await?;
+    for (owned, receipt) in all {
+        for (route, ownership) in &owned {
+            // Remove the record last: as long as it exists, the next `promote` repeats these steps.
+            receipt.warnings.extend(drop_slot(config, route, !receipt.source_used).await);
+            release(route, ownership.owner()).await?;
+        }
         done(receipt)?;
     }
     Ok(())
 }
 
-impl LockedCopy<'_> {
-    /// Fails if a source that counts as lost answers again.
-    async fn refuse_returned_source(&self) -> Result<()> {
-        let head = tokio::time::timeout(self.route.timing.limits.lost_source, status::head(&self.route));
-        if self.receipt.source == Source::Lost && matches!(head.await, Ok(Ok(_))) {
-            let why = "the source answers again, so it is not lost; to promote the replica anyway, repeat `promote`";
-            return Err(Error::transient(format!("{}: {why}", self.pipeline.name)));
-        }
-        Ok(())
-    }
-
-    /// Fences every writer. Fails if the copy has changed since the operator confirmed the promotion.
-    async fn check(&mut self, has_run: bool) -> Result<()> {
-        let (name, route) = (&self.pipeline.name, &self.route);
-        if has_run {
-            self.receipt.contents = contents(route).await?;
-            if route.is_cluster()
-                && let Some(why) = self.receipt.contents.refusals().into_iter().next()
-            {
-                return Err(Error::config(format!(
-                    "{name}: after the source's last changes, {why}; with a journal, `driftless restore --at` brings \
-                     back an earlier state"
-                )));
-            }
-        }
-        let record = fence(route, self.ownership.owner()).await?;
+/// Fences every writer. Then reads the replica again, because its last change may have come after the preview.
+async fn fence_and_check(owned: &[(Route, Ownership)], has_run: bool, receipt: &mut Receipt) -> Result<()> {
+    let (name, route) = (&receipt.pipeline, &owned[0].0);
+    for record in try_join_all(owned.iter().map(|(route, ownership)| fence(route, ownership.owner()))).await? {
         if record.is_some_and(|record| !status::is_copied_once(&record) && !was_consistent(&record.frontier())) {
             // The source came back in the meantime, and a resync has begun.
             return Err(Error::transient(format!(
                 "{name}: a resync is correcting the replica; wait until it is complete"
             )));
         }
-        Ok(())
     }
+    let Some(guard) = route.guard().filter(|_| route.is_cluster()) else { return Ok(()) };
+    receipt.contents = if has_run {
+        contents(route).await?
+    } else {
+        let Contents { items, classes, .. } = receipt.contents.clone();
+        Contents { items, classes, ..cluster::read_authorities(&*route.whole_sink, &*route.codecs[1]).await? }
+    };
+    if let Some(why) = receipt.contents.refusals().first() {
+        return Err(Error::config(format!(
+            "{name}: after the source's last changes, {why}; with a journal, `driftless restore --at` brings back an \
+             earlier state"
+        )));
+    }
+    receipt.heartbeats = guard.sink_servers().await?;
+    Ok(())
 }
 
 /// Removes the pipeline's records from the destination. Retries if another process claims the pipeline at the same

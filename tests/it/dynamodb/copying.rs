@@ -243,21 +243,6 @@ fn missing_or_unreachable_tables_are_errors_and_are_not_created() {
 }
 
 #[test]
-fn print_iam_prints_a_policy_for_each_side() {
-    let table = "{ type: dynamodb, region: eu-west-1, table_name: teleport }";
-    let route = site("iam", table, "{ type: dynamodb, region: eu-west-2, table_name: standby }");
-    let printed = route.run("check", &["--print-iam", "--json"]);
-    assert_eq!(printed.code, Some(0), "{}", printed.stderr);
-    let lines: Vec<serde_json::Value> =
-        printed.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let sides: Vec<&str> = lines.iter().map(|line| line["side"].as_str().unwrap()).collect();
-    assert_eq!(sides, ["src", "dst", "auth_servers"]);
-    let resource = &lines[1]["policy"]["Statement"][1]["Resource"];
-    assert_eq!(resource, "arn:aws:dynamodb:eu-west-2:*:table/standby_driftless");
-    assert!(route.run("check", &["--print-iam"]).stdout.contains("dst:\n{\n"));
-}
-
-#[test]
 fn a_replica_of_the_same_global_table_is_refused_as_destination() {
     let here = simulated(&serde_json::json!({"region": "us-east-1", "replicas": ["eu-west-1"]}));
     let there = simulated(&serde_json::json!({"region": "eu-west-1"}));

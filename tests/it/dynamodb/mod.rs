@@ -3,6 +3,7 @@
 mod access;
 mod copying;
 mod faults;
+mod iam;
 mod known_faults;
 mod lanes;
 mod raw;

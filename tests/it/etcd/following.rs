@@ -707,7 +707,7 @@ fn leases_that_also_hold_unreadable_keys_are_read_again() {
 /// While the stream runs, the address of its only peer starts to lead to another cluster.
 #[test]
 #[ignore = "make test-long"]
-fn another_cluster_at_the_same_address_is_resynced_while_running() {
+fn another_cluster_at_the_same_address_is_refused_while_running() {
     let (first, second) =
         (etcd::own("replaced-1", Release::usual(), &[]), etcd::own("replaced-2", Release::usual(), &[]));
     let source = EtcdDb::create(first, "replaced", &items(30));
@@ -717,20 +717,19 @@ fn another_cluster_at_the_same_address_is_resynced_while_running() {
     let (way, prefix) = (Proxy::to(first.port), source.prefix.clone());
     let src = format!("{{ type: etcd, peers: [{:?}], prefix: {prefix:?} }}", way.url());
     let case = Case::with("replaced", source, &src, "");
-    let mut program = case.site.start("run", &[]);
+    let program = case.site.start("run", &[]);
     case.consistent();
     assert!(case.has("/only/first"));
     way.lead_to(second.port);
-    case.site.until("the replica is resynced", PATIENCE, |_| case.has("/only/second") && !case.has("/only/first"));
-    assert!(program.is_running());
-    assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
+    assert_eq!(program.ended(PATIENCE).code(), Some(2), "{}", case.site.log());
+    assert!(case.has("/only/first") && !case.has("/only/second"));
     first.kill();
     second.kill();
 }
 
 /// A cluster that was restored from a backup is behind the stream, or is another cluster.
 #[test]
-fn another_cluster_is_resynced_after_a_restart() {
+fn another_cluster_is_resynced_only_on_request() {
     let (first, second) =
         (etcd::own("lineage-1", Release::usual(), &[]), etcd::own("lineage-2", Release::usual(), &[]));
     let source = EtcdDb::create(first, "lineage", &items(30));
@@ -744,7 +743,9 @@ fn another_cluster_is_resynced_after_a_restart() {
     let dst = case.sink.yaml();
     // The stream keeps its name, as if its address now led to another cluster.
     case.site.configure(&format!("src: {}\ndst: {dst}\n", other.yaml()));
-    let program = case.site.start("run", &[]);
+    assert_eq!(case.site.start("run", &[]).ended(PATIENCE).code(), Some(2), "{}", case.site.log());
+    assert!(case.has("/only/first") && !case.has("/only/second"));
+    let program = case.site.start("run", &["--replace-copy"]);
     until("the replica is resynced", || case.has("/only/second") && !case.has("/only/first"));
     assert!(case.site.log().contains("not the cluster that was copied"), "{}", case.site.log());
     assert!(program.stop(PATIENCE).success(), "{}", case.site.log());

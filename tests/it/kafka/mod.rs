@@ -1,5 +1,6 @@
 //! A source is captured into a topic of a real broker, and applied from there.
 
+mod failover;
 mod faults;
 mod logins;
 mod raw;
@@ -111,8 +112,12 @@ fn a_cluster_goes_through_a_topic_in_debeziums_envelope() {
     assert!(of(".locks/athena_lock").is_empty());
     assert_eq!(records.iter().map(|record| record.partition).collect::<BTreeSet<_>>().len(), 3);
 
-    let refused = chain.applier.run("promote", &[]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("docs/kafka.md"), "{}", refused.stderr);
+    let refused = chain.capture.run("promote", &[]);
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("the pipeline that applies the topic"),
+        "{}",
+        refused.stderr
+    );
     assert!(applier.stop(PATIENCE).success() && capture.stop(PATIENCE).success(), "{}", chain.applier.log());
     assert!(!(chain.capture.log() + &chain.applier.log()).contains("planted"));
 

@@ -77,6 +77,10 @@ fn streams_from_and_to_a_server_survive_its_failover() {
         count(&standby, &written.name, "/kept") == "1"
     });
     writer.until_caught_up(PATIENCE);
+    // The source has lost a transaction that the replica has, so the operator decides.
+    assert_eq!(reads.ended(PATIENCE).code(), Some(2), "{}", reader.log());
+    assert_eq!(copy.query("select count(*) from kv where key = '/lost'"), "1");
+    let reads = reader.start("run", &["--replace-copy"]);
     reader.until("the missing slot is a gap", PATIENCE, |status| status["gaps"].as_u64() > Some(0));
     reader.until_caught_up(PATIENCE);
     assert_eq!(copy.query("select count(*) from kv where key = '/lost'"), "0", "{}", reader.log());

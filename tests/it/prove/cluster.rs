@@ -98,10 +98,10 @@ fn helm_values_become_three_pipelines_that_fail_over_together() {
     east_s3.put("recordings", "unannounced.tar", b"last");
     let promoted = site.run("promote", &["--json"]);
     let receipts: Vec<Value> = promoted.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    assert_eq!((promoted.code, receipts.len()), (Some(0), 3), "{}", promoted.stderr);
+    assert_eq!((promoted.code, receipts.len()), (Some(0), 4), "{}", promoted.stderr);
     assert_eq!(receipts[0]["storage"]["audit_events_uri"], json!(["dynamodb://events?region=us-west-2"]));
     assert_eq!(receipts[0]["storage"]["audit_sessions_uri"], "s3://recordings-us-west-2?region=us-west-2");
-    assert_eq!(receipts[0]["chart_values"]["aws.sessionRecordingBucket"], "recordings-us-west-2");
+    assert_eq!((&receipts[0]["standby_errors"], &receipts[0]["warnings"]), (&json!([]), &json!([])));
     assert_eq!((&receipts[2]["objects"]["count"], &receipts[2]["data_at_risk_seconds"]), (&json!(3), &json!(0.0)));
     assert_eq!(running.ended(PATIENCE).code(), Some(1));
     assert_eq!(west.items(table), east.items(table));

@@ -206,7 +206,7 @@ impl<'a> Direction<'a> {
             running.freeze_between_transactions();
         }
         let (receipt, seconds) = self.promote(trouble);
-        assert_eq!((&receipt["promoted"], &receipt["source"]), (&json!(true), &json!("lost")));
+        assert_eq!((&receipt["promoted"], &receipt["source"]), (&json!(true), &json!("silent")));
         let held = self.copy.side.keys(ONCE);
         self.live.bring_back();
         // etcdctl waits for its server to return.
@@ -249,7 +249,7 @@ impl<'a> Direction<'a> {
         let _running = self.follow();
         let begun = Instant::now();
         let receipt = receipt(&self.site.run("promote", &["--json"]));
-        assert_eq!((&receipt["promoted"], &receipt["source"]), (&json!(true), &json!("answers")));
+        assert_eq!((&receipt["promoted"], &receipt["source"]), (&json!(true), &json!("healthy")));
         begun.elapsed().as_secs_f64()
     }
 }

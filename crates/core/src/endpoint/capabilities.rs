@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::convert::Largest;
 use crate::error::Result;
-use crate::model::{Finding, Table, Unseen};
+use crate::model::{Checkpoint, Finding, Table, Unseen};
 use crate::source::Fut;
 use crate::store::Store;
 
@@ -15,6 +15,29 @@ pub trait Inspect: Send + Sync {
     /// that no partition name in the journal begins with this text.
     fn identity(&self) -> Fut<'_, Option<String>> {
         Box::pin(async { Ok(None) })
+    }
+
+    /// Returns a short text that changes when the source is restored from a backup into a new table, database or
+    /// server. The engine records it whenever it takes a snapshot position. `None` if the backend has no such text.
+    fn lineage(&self) -> Fut<'_, Option<String>> {
+        Box::pin(async { Ok(None) })
+    }
+
+    /// Returns the sign that the source has gone back in time, if it shows one. A replica has `reached` this
+    /// checkpoint, and has recorded this `lineage`.
+    fn rollback<'a>(&'a self, _lineage: Option<&'a str>, _reached: &'a Checkpoint) -> Fut<'a, Option<String>> {
+        Box::pin(async { Ok(None) })
+    }
+
+    /// Runs the backend's own integrity check, if it has a cheap one. Returns what is wrong.
+    fn damage(&self) -> Fut<'_, Option<String>> {
+        Box::pin(async { Ok(None) })
+    }
+
+    /// Returns what would hinder a cluster's servers on this destination. `storage` has the keys with which they will
+    /// use it, and is null if these are unknown.
+    fn server_findings<'a>(&'a self, _storage: &'a serde_json::Value) -> Fut<'a, Vec<Finding>> {
+        Box::pin(async { Ok(Vec::new()) })
     }
 
     /// Checks this side, and returns its errors, warnings and notes.

@@ -4,7 +4,6 @@ use std::any::Any;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde_json::Value;
 
@@ -167,12 +166,6 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
     /// Returns the keys that an auth server needs under `storage:` to use this store, except `type`.
     /// Contains no password.
     fn storage(&self) -> Vec<(&'static str, Value)> {
-        Vec::new()
-    }
-
-    /// Returns the values of the cluster's Helm chart that select this store. Empty if the chart has no such
-    /// values; then the operator passes the section `storage:` to the chart.
-    fn chart_values(&self) -> Vec<(&'static str, String)> {
         Vec::new()
     }
 

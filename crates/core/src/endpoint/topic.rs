@@ -23,6 +23,9 @@ pub trait TopicReader: Send + Sync {
     /// Returns how far the topic is behind the original source at the time `now`. Answers from memory.
     fn delay(&self, now: Micros) -> Duration;
 
+    /// Returns the time up to which the topic has every change of the original source. Answers from memory.
+    fn complete(&self) -> Option<Micros>;
+
     /// Returns a store with the heartbeats of the source's auth servers, from all slices.
     fn heartbeats(&self) -> Arc<dyn Store>;
 

@@ -20,6 +20,7 @@
 //! | `!cloned/<scope>/<keys>` | `End`: digest of the keys that a finished `clone` left in the sink |
 //! | `!heartbeat/<server>` | time at which this server's newest heartbeat in the source expires |
 //! | `!source/<hash>` | `End`: identity of the source; absent if the copied data already identifies its source |
+//! | `!lineage/<text>` | `End`: what tells the source from a restored backup of it |
 //!
 //! Each lane has its own `!snapshot/<n>`, which shows that the lane is pinned. The lane's position cannot show that: it
 //! may be `Start` before and after the pin.
@@ -68,6 +69,8 @@ pub enum CheckpointEntry<'a> {
     Heartbeat(&'a str),
     /// The hash of the source's identity.
     Source(&'a str),
+    /// The source's lineage when the snapshot position was taken.
+    Lineage(&'a str),
 }
 
 impl WalkId {
@@ -118,6 +121,7 @@ impl<'a> CheckpointEntry<'a> {
             "cloned" => Some(Self::Cloned(rest)),
             "heartbeat" => Some(Self::Heartbeat(rest)),
             "source" => Some(Self::Source(rest)),
+            "lineage" => Some(Self::Lineage(rest)),
             _ => {
                 let walk = match kind {
                     "snapshot" => WalkId::Snapshot,
@@ -169,6 +173,7 @@ impl fmt::Display for CheckpointEntry<'_> {
             Self::Cloned(keys) => write!(f, "!cloned/{keys}"),
             Self::Heartbeat(server) => write!(f, "!heartbeat/{server}"),
             Self::Source(hash) => write!(f, "!source/{hash}"),
+            Self::Lineage(text) => write!(f, "!lineage/{text}"),
         }
     }
 }

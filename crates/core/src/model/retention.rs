@@ -1,5 +1,8 @@
 //! How long a backend keeps audit events.
 
+use std::fmt;
+use std::time::Duration;
+
 /// How long audit events are kept. A longer retention is the greater one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Retention {
@@ -60,11 +63,8 @@ impl fmt::Display for Retention {
 
 #[cfg(test)]
 mod tests {
-    use std::fmt;
-    use std::time::Duration;
 
     use super::*;
-    use crate::yaml::write;
 
     #[test]
     fn retention_is_read_as_a_cluster_writes_it() {

@@ -19,6 +19,8 @@ use crate::yaml::{units, write};
 pub struct Context<'a> {
     /// The name of the file, for errors.
     pub file: &'a str,
+    /// Whether driftless has generated the text, so that its line numbers mean nothing to the user.
+    pub is_generated: bool,
     /// Looks up the variables and files in `${…}`.
     pub environment: &'a dyn Environment,
     /// Notes for the user that are not errors.
@@ -30,6 +32,9 @@ pub struct Context<'a> {
 impl Context<'_> {
     /// Returns an error about a line of the file.
     pub fn error(&self, line: u64, what: impl std::fmt::Display) -> Error {
+        if self.is_generated {
+            return Error::config(format!("cannot write {}: {what}", self.file));
+        }
         Error::config(format!("cannot read {} line {line}: {what}", self.file))
     }
 

@@ -57,6 +57,19 @@ pub enum Value {
 }
 
 impl Value {
+    /// Returns the same value as JSON.
+    pub fn json(&self) -> serde_json::Value {
+        match self {
+            Self::Null => serde_json::Value::Null,
+            Self::Bool(value) => (*value).into(),
+            Self::Int(value) => i64::try_from(*value).map_or_else(|_| (*value as f64).into(), Into::into),
+            Self::Float(value) => (*value).into(),
+            Self::Text(text) => text.as_str().into(),
+            Self::List(nodes) => nodes.iter().map(|node| node.value.json()).collect(),
+            Self::Map(entries) => entries.iter().map(|(key, node)| (key.name.clone(), node.value.json())).collect(),
+        }
+    }
+
     /// Returns the type of the value, for errors.
     pub fn name(&self) -> &'static str {
         match self {

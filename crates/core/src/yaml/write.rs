@@ -29,7 +29,7 @@ pub(super) fn written(value: &Value) -> String {
 }
 
 /// Quotes a text as in JSON, which is valid YAML. Also escapes the unprintable characters that JSON leaves as they are.
-fn quoted(text: &str) -> String {
+pub(super) fn quoted(text: &str) -> String {
     let escaped = |c: char| if is_unprintable(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() };
     serde_json::Value::from(text).to_string().chars().map(escaped).collect()
 }

@@ -119,6 +119,7 @@ impl World {
         }
         let json: Json = serde_json::from_slice(request.body)
             .map_err(|error| Error::new(ErrorKind::Serialization, format!("The body is not JSON: {error}")))?;
+        crate::policy::authorize(&self.options, request.target.rsplit('.').next().unwrap_or_default(), &json)?;
         call(self, &Input::new(&json)?)
     }
 
@@ -212,8 +213,8 @@ impl World {
         }
         Err(Error::new(
             ErrorKind::ProvisionedThroughputExceeded,
-            "The level of configured provisioned throughput for the table was exceeded. Consider increasing your provisioning \
-             level with the UpdateTable API.",
+            "The level of configured provisioned throughput for the table was exceeded. Consider increasing your \
+             provisioning level with the UpdateTable API.",
         ))
     }
 

@@ -59,16 +59,19 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
     let newest = plan::newest_clone(lanes);
     let (last, entry) = (WalkId::Clone(newest), WalkId::Clone(newest).id());
     let resumes = newest > 0 && lanes.iter().all(|lane| lane.names(&entry) && *lane.get(&entry) == Position::Start);
+    let has_copy = plan::is_replaced(lanes) || lanes.iter().any(|lane| lane.names(&CheckpointEntry::Loaded.id()));
+    if has_copy {
+        preflight::refuse_untrusted_source(pipeline).await?;
+    }
     if !resumes {
         pipeline.source_store.begin().await?;
     }
     let tables = waiting(TABLES, pipeline.source_store.tables()).await?;
     let is_seeded = !resumes && preflight::is_seeded(pipeline).await?;
-    let has_copy = plan::is_replaced(lanes) || lanes.iter().any(|lane| lane.names(&CheckpointEntry::Loaded.id()));
     let first = !has_copy && !claimed.foreign && !is_seeded;
     // Check that the source is the copied one. With `force`, skip the check until the first copy is complete.
-    if has_copy || ((resumes || is_seeded) && !claimed.foreign) {
-        preflight::refuse_empty_or_other_source(pipeline).await?;
+    if !has_copy && (resumes || is_seeded) && !claimed.foreign {
+        preflight::refuse_untrusted_source(pipeline).await?;
     }
     if has_copy && !resumes {
         refuse_added_items(claimed, lanes, true).await?;
@@ -128,7 +131,7 @@ fn count(converter: &dyn Converter, now: Micros, page: &Batch, copied: &mut Copi
 async fn begin(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], number: u64, is_seeded: bool) -> Result<WalkId> {
     let walk = WalkId::Clone(number);
     let mut upto = vec![(walk.id(), Position::Start)];
-    upto.extend(preflight::source_entry(claimed.pipeline).await?);
+    upto.extend(preflight::source_entries(claimed.pipeline).await?);
     let count = claimed.pipeline.settings.parallel.clamp(1, 64);
     let ranges = if is_seeded { Vec::new() } else { claimed.pipeline.source_store.ranges(count).await? };
     upto.extend(snapshot::range_entries(walk, &ranges));

@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, Checkpoint, CheckpointEntry, Position, Table, WalkId};
+use driftless_core::model::{Batch, Checkpoint, CheckpointEntry, Op, Position, Table, WalkId};
 use driftless_core::source::{Fut, Tail};
 use tokio::sync::{mpsc, oneshot};
 
@@ -198,7 +198,12 @@ impl<'p> SideTasks<'p> {
 
     fn handle<'a: 'p>(&mut self, claimed: &mut ClaimedLanes<'a>, wakeup: Wakeup) -> Result<()> {
         match wakeup {
-            Wakeup::Batch(batch) => claimed.dispatcher.batch(batch)?,
+            Wakeup::Batch(batch) => {
+                if batch.rows().any(|row| row.op != Op::Delete && !row.table.is_pseudo()) {
+                    claimed.pipeline.status.update(|status| status.writes += 1);
+                }
+                claimed.dispatcher.batch(batch)?;
+            }
             Wakeup::Noted => {}
             Wakeup::Tables(tables) => {
                 covered_tables::recheck(claimed, tables, &mut self.tables_check_failed)?;
@@ -265,7 +270,7 @@ async fn advance_and_release(claimed: &mut ClaimedLanes<'_>, tail: &mut dyn Tail
 /// finishes the resync before it counts the sink as consistent.
 async fn resync_first(claimed: &mut ClaimedLanes<'_>) -> Result<Plan> {
     let pipeline = claimed.pipeline;
-    preflight::refuse_empty_or_other_source(pipeline).await?;
+    preflight::refuse_untrusted_source(pipeline).await?;
     let last = plan::generation(std::slice::from_ref(claimed.dispatcher.frontier().checkpoint()));
     let generation = last + 1;
     let (state, reason) = Phase::of_resync(generation);

@@ -101,7 +101,7 @@ impl<'a> Comparer<'a> {
 
     /// Compares everything once and writes the differences. Returns when they are durable.
     pub(crate) async fn repair(mut self) -> Result<Tally> {
-        preflight::refuse_empty_or_other_source(self.pipeline).await?;
+        preflight::refuse_untrusted_source(self.pipeline).await?;
         // Remove extra rows first: they may have unique values that rows of the source need.
         let ranges = swept_ranges(self.pipeline).await?;
         self.walk_sink(None, ranges).await?;
@@ -196,7 +196,7 @@ impl<'a> Comparer<'a> {
             if let Some(keep) = &self.pipeline.replaced {
                 let there = compare::by_key(&held);
                 let replaced = differences.iter().filter_map(|(index, _)| there.get(page.row(*index).key).copied());
-                keep.keep(&held, &replaced.collect::<Vec<_>>())?;
+                keep.keep(&held, &replaced.collect::<Vec<_>>(), Some(&page))?;
             }
             found.extend(differences);
         }
@@ -242,7 +242,7 @@ impl<'a> Comparer<'a> {
             self.tally.kept += unexpired.len() as u64;
         } else {
             if let Some(keep) = &self.pipeline.replaced {
-                keep.keep(&page, &unexpired)?;
+                keep.keep(&page, &unexpired, None)?;
             }
             let number = rows.table(table);
             for (index, _) in found {

@@ -3,16 +3,18 @@
 
 pub mod refusals;
 mod seed;
+mod trust;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, PartitionId, PipelineRecord, Position};
+use driftless_core::model::PipelineRecord;
 use driftless_core::pages::Pages;
 use driftless_core::store::{Range, Store};
 
+pub use self::trust::distrust;
+pub(crate) use self::trust::{refuse_other_source, refuse_untrusted_source, source_entries};
 use crate::admit::Fact;
-use crate::mode::Mode;
 use crate::pipeline::Pipeline;
-use crate::plan::{self, Plan};
+use crate::plan::Plan;
 use crate::preflight::seed::SampleComparison;
 use crate::report;
 
@@ -46,7 +48,7 @@ pub(crate) async fn before_first_claim(pipeline: &Pipeline) -> Result<bool> {
     let foreign = holds_data(pipeline).await?;
     pipeline.source_store.begin().await?;
     if !foreign && is_seeded(pipeline).await? {
-        refuse_empty_or_other_source(pipeline).await?;
+        refuse_untrusted_source(pipeline).await?;
     }
     Ok(foreign)
 }
@@ -60,7 +62,7 @@ pub(crate) async fn lanes(pipeline: &Pipeline, record: Option<&PipelineRecord>) 
     };
     let fit = async {
         pipeline.source_store.tables().await?;
-        refuse_empty_or_other_source(pipeline).await
+        refuse_untrusted_source(pipeline).await
     };
     let late = pipeline.clock.sleep(pipeline.settings.timing.limits.facts);
     let fit = tokio::select! {
@@ -91,93 +93,20 @@ pub(crate) async fn compare_seed(pipeline: &Pipeline) -> Result<Option<SampleCom
     }
     // Accept the same cluster even if few rows match: after a failover, items in the old region may have other
     // revisions.
-    match pipeline.converter.identity_key() {
-        Some(key) if is_same_cluster(pipeline, key).await? => Ok(Some(sample)),
-        _ => refused.map(|()| Some(sample)),
+    match trust::kinship(pipeline, None).await? {
+        trust::Kinship::SameCluster(_) => return Ok(Some(sample)),
+        trust::Kinship::Other(fact) => pipeline.admit(UPDATE, fact)?,
+        trust::Kinship::Unknown => {}
     }
+    refused.map(|()| Some(sample))
 }
 
-/// Returns whether the session must call [`refuse_empty_or_other_source`]. Every resync needs the check, except a first
+/// Returns whether the session must call [`refuse_untrusted_source`]. Every resync needs the check, except a first
 /// copy (generation 1) that `force` allows to overwrite another program's data (`foreign`).
 pub(crate) fn needs_source_check(plan: &Plan, foreign: bool) -> bool {
     match plan {
         Plan::Begin { generation, resync: true } | Plan::Resync { generation } => !foreign || *generation > 1,
         Plan::Begin { resync: false, .. } | Plan::Load { .. } | Plan::Follow => false,
-    }
-}
-
-/// Fails if the source is empty although the copy is not, or if the source is not the one that was copied. Call it
-/// before you make the copy equal to the source. The copy may hold the only remaining data, so replacing it needs the
-/// operator's permission.
-///
-/// To a comparison, a wrong or empty source looks as if its rows had been deleted. So each walk that removes rows calls
-/// this function first.
-pub(crate) async fn refuse_empty_or_other_source(pipeline: &Pipeline) -> Result<()> {
-    let needs_record = pipeline.source_identity.is_some() && pipeline.converter.identity_key().is_none();
-    let record = if needs_record { pipeline.sink.inspect(&pipeline.settings.id).await? } else { None };
-    let is_same = refuse_other_source(pipeline, record.as_ref()).await?;
-    if is_same
-        || pipeline.settings.mode == Mode::Overlay
-        || holds_any(pipeline.source_store.as_ref()).await?
-        || !holds_any(pipeline.sink_store.as_ref()).await?
-    {
-        return Ok(());
-    }
-    pipeline.admit(UPDATE, Fact::EmptySource)
-}
-
-/// Fails if the source is not the one that was copied. `record` is the sink's record of the pipeline.
-///
-/// Returns true if the source needs no further check: both sides hold the same cluster, or the operator allows
-/// replacing the copy, or the source is a past state from a journal. Otherwise returns false.
-pub(crate) async fn refuse_other_source(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> Result<bool> {
-    if pipeline.permissions().overrides(&Fact::OtherSource) {
-        return Ok(true);
-    }
-    if let Some(key) = pipeline.converter.identity_key() {
-        return is_same_cluster(pipeline, key).await;
-    }
-    if let (Some(record), Some(identity)) = (record, identity(pipeline).await?)
-        && !plan::may_come_from(&record.checkpoints(), &identity)
-    {
-        pipeline.admit(UPDATE, Fact::OtherSource)?;
-    }
-    Ok(pipeline.source_identity.is_none())
-}
-
-/// Returns whether both sides hold the same cluster, or false if that is unknown. Fails if they hold different
-/// clusters.
-async fn is_same_cluster(pipeline: &Pipeline, key: &'static [u8]) -> Result<bool> {
-    let (source, sink) = (pipeline.source_store.as_ref(), pipeline.sink_store.as_ref());
-    for table in source.tables().await? {
-        let ours = source.get(&table, &[key], Batch::unpooled()).await?;
-        let theirs = sink.get(&table, &[key], Batch::unpooled()).await?;
-        let named = |rows: &Batch, from_sink| {
-            rows.rows().next().map_or(Ok(None), |row| pipeline.converter.identity(row, from_sink))
-        };
-        match (named(&ours, false)?, named(&theirs, true)?) {
-            (Some(ours), Some(theirs)) if ours != theirs => {
-                pipeline.admit(UPDATE, Fact::OtherCluster)?;
-            }
-            (None, Some(_)) => pipeline.admit(UPDATE, Fact::ClusterGone)?,
-            (Some(_), Some(_)) => return Ok(true),
-            (_, None) => {}
-        }
-    }
-    Ok(false)
-}
-
-/// Returns the checkpoint entry that records the source's identity.
-pub(crate) async fn source_entry(pipeline: &Pipeline) -> Result<Option<(PartitionId, Position)>> {
-    Ok(identity(pipeline).await?.map(|identity| (plan::source(&identity), Position::End)))
-}
-
-/// Returns the identity of the source's store, or `None` if the data identifies itself. For example, a cluster
-/// counts as the same source even after it has moved to another store.
-async fn identity(pipeline: &Pipeline) -> Result<Option<String>> {
-    match &pipeline.source_identity {
-        Some(source) if pipeline.converter.identity_key().is_none() => source.identity().await,
-        _ => Ok(None),
     }
 }
 

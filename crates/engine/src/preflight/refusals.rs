@@ -5,6 +5,7 @@
 use driftless_core::error::Result;
 use driftless_core::model::{Checkpoint, Claim, Finding, PipelineRecord};
 
+use crate::admit::Fact;
 use crate::pipeline::Pipeline;
 use crate::plan::{self, Plan};
 use crate::preflight;
@@ -42,10 +43,15 @@ pub async fn refusals(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> R
         ok_or_record(&mut found.source, pipeline.source_store.begin().await);
     }
     if preflight::needs_source_check(&plan, foreign) {
-        ok_or_record(&mut found.source, preflight::refuse_empty_or_other_source(pipeline).await);
+        ok_or_record(&mut found.source, preflight::refuse_untrusted_source(pipeline).await);
     } else if record.is_some() {
-        // With another source, the session would find a gap and then refuse the resync. Report that now.
-        ok_or_record(&mut found.source, preflight::refuse_other_source(pipeline, record).await);
+        // With a source that cannot be trusted, the session would find a gap and then refuse the resync. Report that
+        // now.
+        let fact = ok_or_record(&mut found.source, preflight::distrust(pipeline, record).await).flatten();
+        // The stream may empty a table.
+        if let Some(fact) = fact.filter(|fact| *fact != Fact::EmptySource) {
+            ok_or_record(&mut found.source, pipeline.admit(preflight::UPDATE, fact));
+        }
     }
     let Some(tables) = ok_or_record(&mut found.source, pipeline.source_store.tables().await) else { return found };
     let claim = Claim {

@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use driftless_core::endpoint::{Capacity, Inspect, PipelineOptions, Side, SinkEndpoint, SourceEndpoint, settings_of};
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::Finding;
+use driftless_core::model::{Checkpoint, Finding};
 use driftless_core::source::Fut;
 
 use crate::endpoint::settings::EtcdSettings;
-use crate::{Cluster, EtcdSink, EtcdSource, EtcdStore, Options, Role, check};
+use crate::read::KeyReader;
+use crate::{Cluster, EtcdSink, EtcdSource, EtcdStore, Options, Role, check, position};
 
 pub(crate) fn source(settings: &EtcdSettings, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
     let (place, prefix) = open(settings, pipeline, Side::Source)?;
@@ -71,6 +72,30 @@ impl Inspect for Prefix {
             };
             let prefix = if self.apart { self.cluster.options().prefix.as_str() } else { "" };
             Ok(Some(format!("etcd/{number:016x}{prefix}")))
+        })
+    }
+
+    fn lineage(&self) -> Fut<'_, Option<String>> {
+        Box::pin(async { Ok(Some(format!("{:016x}", self.cluster.current_id().await?))) })
+    }
+
+    fn rollback<'a>(&'a self, lineage: Option<&'a str>, reached: &'a Checkpoint) -> Fut<'a, Option<String>> {
+        Box::pin(async move {
+            let (cluster, newest) = KeyReader::new(&self.cluster).newest().await?;
+            if lineage.is_some_and(|known| known != format!("{cluster:016x}")) {
+                return Ok(Some("etcd has a new cluster id, as after `snapshot restore`".to_owned()));
+            }
+            let reached = position::revision(reached.get(&position::partition(cluster)))?;
+            Ok((newest < reached).then(|| format!("etcd is at revision {newest}, and the replica at {reached}")))
+        })
+    }
+
+    fn damage(&self) -> Fut<'_, Option<String>> {
+        Box::pin(async {
+            // A member reports its alarms when a client connects.
+            let live = Cluster::new(self.cluster.options())?.live().await?;
+            let is_corrupt = live.health.iter().flat_map(|health| &health.problems).any(|one| one.contains("CORRUPT"));
+            Ok(is_corrupt.then(|| "`etcdctl alarm list` shows CORRUPT".to_owned()))
         })
     }
 

@@ -132,6 +132,10 @@ impl TopicReader for Partition {
         self.topic.cached().state.map(|state| state.delay(now)).unwrap_or_default()
     }
 
+    fn complete(&self) -> Option<Micros> {
+        self.topic.cached().state?.complete
+    }
+
     fn heartbeats(&self) -> Arc<dyn Store> {
         Arc::new(Heartbeats(Arc::clone(&self.topic)))
     }

@@ -35,19 +35,19 @@ pub fn policy(side: &Settings, user: User) -> Option<Value> {
             &["PutObject", "AbortMultipartUpload", "ListMultipartUploadParts", "GetObjectRetention"],
         ),
     };
-    let allow = |name: &str, resource: String, actions: Vec<&str>| {
+    let allow = |resource: String, actions: Vec<&str>| {
         let actions: Vec<_> = actions.iter().map(|action| format!("s3:{action}")).collect();
-        json!({"Sid": name, "Effect": "Allow", "Action": actions, "Resource": resource})
+        json!({"Effect": "Allow", "Action": actions, "Resource": resource})
     };
     let objects = format!("{}/{}*", arn(bucket), side.prefix);
     let mut statements = vec![
-        allow("Bucket", arn(bucket), [&["ListBucketVersions"], of_bucket].concat()),
-        allow("Objects", objects, [&["GetObject", "GetObjectVersion"], of_objects].concat()),
+        allow(arn(bucket), [&["ListBucketVersions"], of_bucket].concat()),
+        allow(objects, [&["GetObject", "GetObjectVersion"], of_objects].concat()),
     ];
     if let Some(key) = &bucket.kms_key {
         let key = if key.starts_with("arn:") { key.clone() } else { format!("arn:*:kms:*:*:key/{key}") };
         let actions = if user == User::Reader { &["kms:Decrypt"][..] } else { &["kms:Decrypt", "kms:GenerateDataKey"] };
-        statements.push(json!({"Sid": "Key", "Effect": "Allow", "Action": actions, "Resource": key}));
+        statements.push(json!({"Effect": "Allow", "Action": actions, "Resource": key}));
     }
     Some(json!({"Version": "2012-10-17", "Statement": statements}))
 }

@@ -15,6 +15,8 @@ pub(crate) mod facts;
 pub mod head;
 pub mod prove;
 pub mod publication;
+pub(crate) mod rollback;
+pub(crate) mod server_role;
 pub mod slot;
 pub mod snapshot_position;
 pub(crate) mod unseen;

@@ -221,6 +221,13 @@ fn snapshot_position(reader: &FileReader, shared: &SourceHandle) -> Result<Check
     Ok([(partition(file, state.generation), Position::at(cursor.text()))].into_iter().collect())
 }
 
+/// Returns the sign that the file is older than the checkpoint `reached`, if it shows one. Blocks.
+pub(crate) fn rollback(reader: &FileReader, reached: &Checkpoint) -> Result<Option<&'static str>> {
+    let newest = reached.iter().filter_map(|(partition, at)| Some((parse(partition)?.1, at))).max();
+    let Some(cursor) = newest.and_then(|(_, at)| LogPosition::parse(at.boundary()?)) else { return Ok(None) };
+    reader.read("read the log", |view| Ok(crate::log::rollback(&cursor, &events::log_state(view, &cursor, now())?)))
+}
+
 /// Returns where a tail resumes: the newest generation in the checkpoint `from`, and its position.
 fn resume(from: &Checkpoint, file: FileId, shared: &SourceHandle) -> Result<(u64, LogPosition)> {
     let newest = from

@@ -9,24 +9,41 @@ use crate::init::uri::Uri;
 use crate::init::{Input, helm};
 
 /// The stores of a cluster.
-pub(super) struct Cluster {
-    pub(super) state: Store,
+pub(crate) struct Cluster {
+    pub(crate) state: Store,
     /// The stores of audit events. Teleport writes each event to all of them, but searches only the first.
-    pub(super) audit: Vec<Store>,
-    pub(super) recordings: Store,
+    pub(crate) audit: Vec<Store>,
+    pub(crate) recordings: Store,
     /// The AWS region in `storage:`.
-    pub(super) region: Option<String>,
+    pub(crate) region: Option<String>,
+    /// The keys of the auth servers' `teleport.yaml`.
+    pub(crate) config: serde_json::Value,
+    /// Set if the cluster comes from Helm values.
+    pub(crate) chart: Option<Chart>,
+}
+
+/// The values of the chart `teleport-cluster`.
+pub(crate) struct Chart {
+    /// The values as the auth servers see them.
+    pub(crate) values: serde_json::Value,
+    /// The key under which a wrapper chart has them.
+    pub(crate) wrapper: Option<String>,
 }
 
 impl Cluster {
     /// Reads a `teleport.yaml` or Helm values. If `format` is given, the text must have that format.
-    pub(super) fn parse(file: &str, text: &str, format: Option<Input>) -> Result<Self> {
+    pub(crate) fn parse(file: &str, text: &str, format: Option<Input>) -> Result<Self> {
         let top = Keys::of(&tree::parse(file, text)?.value).unwrap_or_default();
-        let has = |keys: &[&str]| keys.iter().any(|key| top.has(key));
-        let (is_config, is_values) = (has(&["teleport", "auth_service"]), has(&["chartMode", "clusterName", "auth"]));
+        let (values, wrapper) = helm::values(&top).unzip();
+        let is_values = values.is_some();
+        let is_config = !is_values && (top.has("teleport") || top.has("auth_service"));
         let cluster = match format {
             Some(Input::TeleportConfig) | None if is_config => auth_server(&top),
-            Some(Input::HelmValues) | None if is_values => helm::cluster(&top),
+            Some(Input::HelmValues) | None if is_values => {
+                let values = values.unwrap_or_default();
+                let chart = Some(Chart { values: values.json(), wrapper: wrapper.flatten().map(str::to_owned) });
+                helm::config(&values).and_then(|config| Ok(Self { chart, ..Self::read(&config)? }))
+            }
             _ if is_config => Err(Error::config("the file is a teleport.yaml; pass it with `--teleport-config`")),
             _ if is_values => Err(Error::config("the file holds Helm values; pass it with `--helm-values`")),
             _ => Err(Error::config("the file is neither a teleport.yaml nor the values of the chart teleport-cluster")),
@@ -34,24 +51,36 @@ impl Cluster {
         cluster.map_err(|error| error.during(format!("read {file}")))
     }
 
+    /// Returns the cluster whose `storage:` has these keys.
+    pub(crate) fn with_storage(storage: &serde_json::Value) -> Result<Self> {
+        Self::parse(
+            "the keys of `storage`",
+            &serde_json::json!({ "teleport": { "storage": storage } }).to_string(),
+            None,
+        )
+    }
+
     /// Returns the default stores of an auth server whose `data_dir` is `folder`.
-    pub(super) fn in_folder(folder: &str) -> Self {
+    pub(crate) fn in_folder(folder: &str) -> Self {
         let folder = folder.trim_end_matches('/');
         Self {
             state: Store::Sqlite(Keys::default().set_text("path", format!("{folder}/backend"))),
             audit: vec![Store::Objects(Uri::of_folder(&format!("{folder}/log")))],
             recordings: Store::Objects(Uri::of_folder(&format!("{folder}/log/records"))),
             region: None,
+            config: serde_json::Value::Null,
+            chart: None,
         }
     }
 
-    /// Reads the section `teleport:`. The argument `storage` provides defaults for the keys of `teleport.storage`.
-    pub(super) fn read(teleport: &Keys, storage: Keys) -> Result<Self> {
+    /// Reads the keys of a `teleport.yaml`.
+    fn read(config: &Keys) -> Result<Self> {
+        let teleport = config.section("teleport")?;
         let data_dir = teleport.text("data_dir")?.unwrap_or_else(|| "/var/lib/teleport".to_owned());
         if !data_dir.starts_with('/') {
             return Err(Error::config("`data_dir` must be an absolute path, so that driftless finds the same folder"));
         }
-        let (defaults, storage) = (Self::in_folder(&data_dir), storage.merge(teleport.section("storage")?));
+        let (defaults, storage) = (Self::in_folder(&data_dir), teleport.section("storage")?);
         let store = |part, key: &str, text: &str| {
             Store::parse(part, text, &storage).map_err(|error| error.about(format!("`{key}`")))
         };
@@ -70,7 +99,7 @@ impl Cluster {
             None => defaults.recordings,
         };
         let audit = if audit.is_empty() { defaults.audit } else { audit };
-        Ok(Self { state, audit, recordings, region: storage.text("region")? })
+        Ok(Self { state, audit, recordings, region: storage.text("region")?, config: config.json(), chart: None })
     }
 }
 
@@ -81,5 +110,5 @@ fn auth_server(top: &Keys) -> Result<Cluster> {
     if auth.has("enabled") && is_off {
         return Err(Error::config("`auth_service` is not enabled; use the teleport.yaml of an auth server"));
     }
-    Cluster::read(&top.section("teleport")?, Keys::default())
+    Cluster::read(top)
 }

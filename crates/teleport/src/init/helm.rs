@@ -1,11 +1,10 @@
-//! Finds the three backends of a cluster in the values of the Helm chart `teleport-cluster`.
+//! Derives the `teleport.yaml` of the auth servers from the values of the Helm chart `teleport-cluster`.
 //!
-//! As in the chart, `auth:` overrides the values at the top, and `auth.teleportConfig` overrides the result.
+//! As in the chart, `auth:` overrides the values at the top, and `teleportConfig` overrides the result.
 
 use driftless_core::error::{Error, Result};
 use driftless_core::yaml::tree::Value;
 
-use crate::init::cluster::Cluster;
 use crate::init::keys::Keys;
 use crate::init::uri::encode;
 
@@ -19,20 +18,56 @@ const AUTO_SCALING: [(&str, &str); 6] = [
     ("writeTargetValue", "write_target_value"),
 ];
 
-/// Returns the stores of the cluster that the chart deploys.
-pub(super) fn cluster(values: &Keys) -> Result<Cluster> {
-    let auth = values.section("auth")?;
-    let mode = auth.text("chartMode")?.or(values.text("chartMode")?).unwrap_or_else(|| "standalone".to_owned());
-    let cloud = || Ok::<_, Error>(Cloud { name: &mode, keys: values.section(&mode)?.merge(auth.section(&mode)?) });
+/// The values that become keys of `auth_service:`.
+const AUTH_SERVICE: [(&str, &str); 10] = [
+    ("clusterName", "cluster_name"),
+    ("sessionRecording", "session_recording"),
+    ("proxyListenerMode", "proxy_listener_mode"),
+    ("authentication.type", "authentication.type"),
+    ("authenticationType", "authentication.type"),
+    ("authentication.secondFactor", "authentication.second_factor"),
+    ("authenticationSecondFactor.secondFactor", "authentication.second_factor"),
+    ("authentication.secondFactors", "authentication.second_factors"),
+    ("authentication.localAuth", "authentication.local_auth"),
+    ("authentication.connectorName", "authentication.connector_name"),
+];
+
+/// Returns the chart's values as its auth servers see them, and the key under which a wrapper chart has them.
+pub(super) fn values(top: &Keys) -> Option<(Keys, Option<&str>)> {
+    let has = |keys: &Keys, names: &[&str]| names.iter().any(|name| keys.has(name));
+    let mut children = top.iter().filter_map(|(name, value)| Some((Keys::of(value)?, Some(name))));
+    let is_top = has(top, &["chartMode", "clusterName", "auth", "teleportConfig"]);
+    let wrapped = children.find(|(keys, name)| {
+        *name == Some("teleport-cluster") || (!is_top && has(keys, &["chartMode", "clusterName"]))
+    });
+    let (values, wrapper) = wrapped.or_else(|| is_top.then(|| (top.clone(), None)))?;
+    let auth = values.section("auth").unwrap_or_default();
+    Some((values.merge(auth), wrapper))
+}
+
+/// Returns the keys of `teleport.yaml` that matter in a failover. Of the chart's defaults, it has only the storage's.
+pub(super) fn config(values: &Keys) -> Result<Keys> {
+    let mode = values.text("chartMode")?.unwrap_or_else(|| "standalone".to_owned());
+    let cloud = Cloud { name: &mode, keys: values.section(&mode)? };
     let storage = match mode.as_str() {
-        "aws" => aws(&cloud()?)?,
-        "gcp" => gcp(&cloud()?)?,
-        "azure" => azure(&cloud()?)?,
-        "standalone" | "scratch" => Keys::default(),
+        "aws" => aws(&cloud)?,
+        "gcp" => gcp(&cloud)?,
+        "azure" => azure(&cloud)?,
+        "standalone" => Keys::default(),
+        "scratch" => return values.section("teleportConfig"),
         _ => return Err(Error::config("`chartMode` must be aws, gcp, azure, standalone or scratch")),
     };
-    let teleport = auth.section("teleportConfig")?.section("teleport")?;
-    Cluster::read(&teleport, storage)
+    let mut config = Keys::default().set_at("teleport.storage", storage.into_value());
+    for (from, to) in AUTH_SERVICE {
+        let (keys, from) = match from.split_once('.') {
+            Some((section, key)) => (values.section(section)?, key),
+            None => (values.clone(), from),
+        };
+        if let Some((_, value)) = keys.iter().find(|(key, _)| *key == from) {
+            config = config.set_at(&format!("auth_service.{to}"), value.clone());
+        }
+    }
+    Ok(config.merge(values.section("teleportConfig")?))
 }
 
 /// The values in `aws:`, `gcp:` or `azure:`.

@@ -3,30 +3,30 @@
 //! This map is for Teleport's files. So unlike `yaml::Section`, it ignores unknown keys and does not expand `${…}`.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::yaml::tree::{Node, Value};
+use driftless_core::yaml::tree::{Key, Node, Value};
 
 /// Keys with their values, in the order in which they were first set. The values may be passwords.
 #[derive(Clone, Default)]
-pub(super) struct Keys(Vec<(String, Value)>);
+pub(crate) struct Keys(Vec<(String, Value)>);
 
 impl Keys {
     /// Returns the keys of a map, or `None` if the value is not a map.
-    pub(super) fn of(value: &Value) -> Option<Self> {
+    pub(crate) fn of(value: &Value) -> Option<Self> {
         let Value::Map(entries) = value else { return None };
         let entries = entries.iter().filter(|(_, node)| !matches!(node.value, Value::Null));
         Some(Self(entries.map(|(key, node)| (key.name.clone(), node.value.clone())).collect()))
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &Value)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &Value)> {
         self.0.iter().map(|(key, value)| (key.as_str(), value))
     }
 
-    pub(super) fn has(&self, key: &str) -> bool {
+    pub(crate) fn has(&self, key: &str) -> bool {
         self.iter().any(|(name, _)| name == key)
     }
 
     /// Returns the value of a key. As in Teleport and Helm, `""`, `0` and `false` count as not set.
-    pub(super) fn get(&self, key: &str) -> Option<&Value> {
+    pub(crate) fn get(&self, key: &str) -> Option<&Value> {
         self.iter().find(|(name, _)| *name == key).map(|(_, value)| value).filter(|value| match value {
             Value::Text(text) => !text.is_empty(),
             Value::Bool(false) | Value::Int(0) => false,
@@ -35,17 +35,17 @@ impl Keys {
     }
 
     /// Returns the value of a key if it is text.
-    pub(super) fn str(&self, key: &str) -> Option<&str> {
+    pub(crate) fn str(&self, key: &str) -> Option<&str> {
         if let Some(Value::Text(text)) = self.get(key) { Some(text) } else { None }
     }
 
     /// Reads a text or a whole number. Fails if the key has another type.
-    pub(super) fn text(&self, key: &str) -> Result<Option<String>> {
+    pub(crate) fn text(&self, key: &str) -> Result<Option<String>> {
         self.get(key).map(|value| text(key, value)).transpose()
     }
 
     /// Reads a list of texts. A single text counts as a list of one.
-    pub(super) fn texts(&self, key: &str) -> Result<Vec<String>> {
+    pub(crate) fn texts(&self, key: &str) -> Result<Vec<String>> {
         match self.get(key) {
             Some(Value::List(nodes)) => nodes.iter().map(|node| text(key, &node.value)).collect(),
             _ => Ok(self.text(key)?.into_iter().collect()),
@@ -53,17 +53,17 @@ impl Keys {
     }
 
     /// Reads a map inside this one. A missing map is empty.
-    pub(super) fn section(&self, key: &str) -> Result<Self> {
+    pub(crate) fn section(&self, key: &str) -> Result<Self> {
         let Some(value) = self.get(key) else { return Ok(Self::default()) };
         Self::of(value).ok_or_else(|| Error::config(format!("`{key}` must be a map of keys, found {}", value.name())))
     }
 
     /// Returns only the keys in `names` that are set, in that order.
-    pub(super) fn only(&self, names: &[&str]) -> Self {
+    pub(crate) fn only(&self, names: &[&str]) -> Self {
         Self(names.iter().filter_map(|name| Some(((*name).to_owned(), self.get(name)?.clone()))).collect())
     }
 
-    pub(super) fn set(mut self, key: &str, value: Value) -> Self {
+    pub(crate) fn set(mut self, key: &str, value: Value) -> Self {
         match self.0.iter_mut().find(|(name, _)| name == key) {
             Some((_, old)) => *old = value,
             None => self.0.push((key.to_owned(), value)),
@@ -71,18 +71,37 @@ impl Keys {
         self
     }
 
-    pub(super) fn set_text(self, key: &str, text: impl Into<String>) -> Self {
+    pub(crate) fn set_text(self, key: &str, text: impl Into<String>) -> Self {
         self.set(key, Value::Text(text.into()))
     }
 
-    pub(super) fn set_texts(self, key: &str, texts: impl IntoIterator<Item = String>) -> Self {
+    pub(crate) fn set_texts(self, key: &str, texts: impl IntoIterator<Item = String>) -> Self {
         let nodes = texts.into_iter().map(|text| Node { line: 0, value: Value::Text(text) });
         self.set(key, Value::List(nodes.collect()))
     }
 
-    /// Sets each key of `overrides`.
-    pub(super) fn merge(self, overrides: Self) -> Self {
-        overrides.0.into_iter().fold(self, |keys, (key, value)| keys.set(&key, value))
+    /// Sets each key of `overrides`. Merges two maps under the same key, as Helm does.
+    pub(crate) fn merge(self, overrides: Self) -> Self {
+        overrides.0.into_iter().fold(self, |keys, (key, value)| {
+            match keys.get(&key).and_then(Self::of).zip(Self::of(&value)) {
+                Some((old, new)) => keys.set(&key, old.merge(new).into_value()),
+                None => keys.set(&key, value),
+            }
+        })
+    }
+
+    /// Sets a key of a map inside this one. `path` has dots between the keys.
+    pub(crate) fn set_at(self, path: &str, value: Value) -> Self {
+        let nested = path.rsplit('.').fold(value, |value, key| Self::default().set(key, value).into_value());
+        self.merge(Self::of(&nested).unwrap_or_default())
+    }
+
+    pub(crate) fn into_value(self) -> Value {
+        Value::Map(self.0.into_iter().map(|(name, value)| (Key { name, line: 0 }, Node { line: 0, value })).collect())
+    }
+
+    pub(crate) fn json(&self) -> serde_json::Value {
+        self.iter().map(|(key, value)| (key, value.json())).collect()
     }
 }
 

@@ -3,18 +3,19 @@
 //! Only this file reads files. `cluster` and `helm` find the stores of a cluster, `plan` gives each store a
 //! destination, and `text` writes the YAML. A password goes only into a file with mode 0600, never into a message.
 
-mod cluster;
+pub(crate) mod cluster;
 mod helm;
-mod keys;
+pub(crate) mod keys;
 mod plan;
 mod region;
-mod store;
+mod standby;
+pub(crate) mod store;
 #[cfg(test)]
 mod tests;
 mod text;
-mod uri;
+pub(crate) mod uri;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use cluster::Cluster;
 use driftless_core::error::{Error, Result};
@@ -46,12 +47,16 @@ pub struct Request<'a> {
     pub to_recordings: Option<&'a str>,
     /// The file to create. Without it, the caller prints the configuration.
     pub output: Option<&'a Path>,
+    /// The container image of driftless, with which the standby's Helm values run `gate`.
+    pub gate_image: Option<&'a str>,
 }
 
 /// The result of `init`.
 pub struct Written {
     /// The configuration.
     pub text: String,
+    /// The standby's file to create beside it, and its text, which may hold secrets.
+    pub standby: Option<(PathBuf, String)>,
     /// The names of its pipelines.
     pub pipelines: Vec<String>,
     /// Each backend that is not copied, and each setting that the operator must look at.
@@ -66,7 +71,7 @@ pub struct Written {
 /// request names no file.
 pub fn configuration(request: &Request<'_>, may_enable_streams: impl FnOnce() -> Result<bool>) -> Result<Written> {
     let (format, file) = request.input;
-    let (cluster, to) = (read(file, Some(format))?, request.to.map(destination).transpose()?);
+    let ((cluster, text), to) = (read(file, Some(format))?, request.to.map(destination).transpose()?);
     let plan = Plan::new(&cluster, to.as_ref(), request)?;
     if request.output.is_none() && text::has_password(&plan) {
         return Err(Error::config(
@@ -74,13 +79,33 @@ pub fn configuration(request: &Request<'_>, may_enable_streams: impl FnOnce() ->
         ));
     }
     let enable_streams = plan.pipelines.iter().any(Pipeline::needs_stream) && may_enable_streams()?;
-    Ok(text::write(&plan, request, enable_streams))
+    let mut written = text::write(&plan, request, enable_streams);
+    if !cluster.config["teleport"]["storage"]["audit_retention_period"].is_null() {
+        written.warnings.push("Teleport ignores `audit_retention_period`; its key is `retention_period`".to_owned());
+    }
+    if plan.pipelines.iter().all(|pipeline| pipeline.part != store::Part::State) {
+        return Ok(written);
+    }
+    if let Some(own) = request.to.map(Path::new).filter(|to| to.is_file()) {
+        written.text += &text::standby(&std::path::absolute(own).unwrap_or_else(|_| own.to_owned()));
+    } else if let Some(output) = request.output {
+        let name = format!("{}-standby.yaml", output.file_stem().unwrap_or_default().display());
+        let (text, notes) = standby::write(&file.display().to_string(), &text, &cluster, &plan, request.gate_image)?;
+        written.warnings.extend(notes.iter().map(|note| format!("{name}: {note}")));
+        written.text += &text::standby(Path::new(&name));
+        written.standby = Some((output.with_file_name(name), text));
+    } else {
+        written
+            .warnings
+            .push("with `-o FILE`, `init` also writes the configuration of the standby's auth servers".to_owned());
+    }
+    Ok(written)
 }
 
-fn read(file: &Path, format: Option<Input>) -> Result<Cluster> {
+fn read(file: &Path, format: Option<Input>) -> Result<(Cluster, String)> {
     let shown = file.display().to_string();
     let text = read_text(file).map_err(|why| Error::config(format!("cannot read {shown}: {why}")))?;
-    Cluster::parse(&shown, &text, format)
+    Ok((Cluster::parse(&shown, &text, format)?, text))
 }
 
 /// Reads `--to`. The error does not repeat the value, because it may be a URI with a password.
@@ -89,7 +114,7 @@ fn destination(to: &str) -> Result<To> {
     if region::is_region(to) {
         Ok(To::Region(to.to_owned()))
     } else if path.exists() && !path.is_dir() {
-        Ok(To::Cluster(Box::new(read(path, None)?)))
+        Ok(To::Cluster(Box::new(read(path, None)?.0)))
     } else if path.is_absolute() && !path.extension().is_some_and(|ending| ending == "yaml" || ending == "yml") {
         Ok(To::Cluster(Box::new(Cluster::in_folder(to))))
     } else {

@@ -39,6 +39,23 @@ pub(super) struct Pipeline {
 }
 
 impl Pipeline {
+    /// Fails if Teleport could not log in to the destination, because the URI lacks the options for it.
+    fn check_login(&self) -> Result<()> {
+        const CLOUD_SQL: Option<&str> = Some("gcp-cloudsql");
+        let Store::Postgres(dst) = &self.dst else { return Ok(()) };
+        let is_unsaid =
+            !dst.has("auth_mode") && matches!(&self.src, Store::Postgres(src) if src.str("auth_mode") == CLOUD_SQL);
+        if is_unsaid || (dst.str("auth_mode") == CLOUD_SQL && dst.get("gcp_connection_name").is_none()) {
+            return Err(Error::config(format!(
+                "cannot use `{}`: Teleport finds Cloud SQL by its connection name; end the URI with \
+                 `#auth_mode=gcp-cloudsql&gcp_connection_name=PROJECT:REGION:INSTANCE`, or with `#auth_mode=` for a \
+                 password",
+                self.part.option()
+            )));
+        }
+        Ok(())
+    }
+
     /// Whether the source is a DynamoDB table of audit events. Teleport does not turn on DynamoDB Streams for it.
     pub(super) fn needs_stream(&self) -> bool {
         self.part == Part::Audit && matches!(self.src, Store::DynamoDb(_))
@@ -71,6 +88,7 @@ impl Plan {
         let recordings = recordings.or(standby.map(|standby| standby.recordings.clone()));
         plan.add("recordings", Part::Recordings, "recordings", &cluster.recordings, recordings);
 
+        plan.pipelines.iter().try_for_each(Pipeline::check_login)?;
         if plan.pipelines.is_empty() {
             return Err(Error::config(format!("cannot write a configuration: {}", plan.not_copied.join("; "))));
         }
@@ -188,6 +206,16 @@ fn from_option(part: Part, uri: &str, storage: &Keys) -> Result<Store> {
 
 /// Copies the settings for new tables and for retention from `src` to `dst`. Settings that `dst` already has stay.
 fn inherit(dst: Store, src: &Store) -> Store {
+    if let (Store::Etcd(src), Store::Etcd(dst)) = (src, &dst)
+        && src
+            .texts("peers")
+            .unwrap_or_default()
+            .iter()
+            .any(|peer| dst.texts("peers").unwrap_or_default().iter().any(|host| peer.rsplit('/').next() == Some(host)))
+    {
+        // Another prefix of the same cluster needs the same certificates.
+        return Store::Etcd(src.clone().merge(dst.clone()).merge(src.only(&["peers"])));
+    }
     let (Store::DynamoDb(src) | Store::Postgres(src)) = src else { return dst };
     let inherited = src.only(&[NEW_TABLE, &[RETENTION]].concat());
     match dst {

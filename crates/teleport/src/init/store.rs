@@ -3,6 +3,7 @@
 use std::fmt;
 
 use driftless_core::error::{Error, Result};
+use driftless_core::model::Retention;
 
 use crate::init::keys::Keys;
 use crate::init::uri::{Uri, decode};
@@ -23,14 +24,14 @@ pub const NEW_TABLE: &[&str] = &[
 ];
 
 /// The key that says how long Teleport keeps audit events.
-pub(super) const RETENTION: &str = "retention_period";
+pub(crate) const RETENTION: &str = "retention_period";
 
 /// The types of backend that serve several regions at once, and so need no replica.
 pub const ACTIVE_ACTIVE: [&str; 2] = ["cockroachdb", "dsql"];
 
 /// One of the three backends of a cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Part {
+pub(crate) enum Part {
     State,
     Audit,
     Recordings,
@@ -38,7 +39,7 @@ pub(super) enum Part {
 
 impl Part {
     /// Returns the option that names the destination of this backend.
-    pub(super) fn option(self) -> &'static str {
+    pub(crate) fn option(self) -> &'static str {
         match self {
             Self::State => "--to-state",
             Self::Audit => "--to-audit",
@@ -59,7 +60,7 @@ impl fmt::Display for Part {
 
 /// A store. A database is described by the same YAML keys as in Teleport's `storage:`.
 #[derive(Clone)]
-pub(super) enum Store {
+pub(crate) enum Store {
     DynamoDb(Keys),
     Postgres(Keys),
     Etcd(Keys),
@@ -76,7 +77,7 @@ pub(super) enum Store {
 
 impl Store {
     /// Reads the URI of a store for `part`. `storage` provides the region and other keys that the URI lacks.
-    pub(super) fn parse(part: Part, text: &str, storage: &Keys) -> Result<Self> {
+    pub(crate) fn parse(part: Part, text: &str, storage: &Keys) -> Result<Self> {
         let uri = Uri::parse(text)?;
         let parameters = uri.parameters();
         Ok(match (part, uri.scheme.as_str()) {
@@ -113,7 +114,7 @@ impl Store {
     }
 
     /// Returns the name of the store's type, for messages.
-    pub(super) fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         match self {
             Self::DynamoDb(_) => "DynamoDB",
             Self::Postgres(_) => "PostgreSQL",
@@ -130,8 +131,14 @@ impl Store {
         }
     }
 
+    /// Returns how long Teleport keeps audit events here; `None` unless this is a table.
+    pub(crate) fn retention(&self) -> Option<Retention> {
+        let (Self::DynamoDb(keys) | Self::Postgres(keys)) = self else { return None };
+        keys.str(RETENTION).map_or(Some(Retention::USUAL), Retention::parse)
+    }
+
     /// Returns the type of store, and the values that distinguish it from other stores of that type.
-    pub(super) fn address(&self) -> (&str, Vec<String>) {
+    pub(crate) fn address(&self) -> (&str, Vec<String>) {
         let values = |keys: &Keys, names: &[&str]| -> Vec<String> {
             names.iter().flat_map(|name| keys.texts(name).unwrap_or_default()).collect()
         };
@@ -165,4 +172,9 @@ fn postgres(mut uri: Uri) -> Store {
 /// Adds the region to an S3 URI that has none.
 fn with_region(uri: Uri, region: Option<&str>) -> Uri {
     if uri.scheme == "s3" && uri.parameters().get("region").is_none() { uri.with("region", region) } else { uri }
+}
+
+/// Returns the value of `retention_period` for DynamoDB, where Teleport has no word for forever.
+pub(crate) fn dynamodb_retention(retention: Retention) -> String {
+    retention.period().map_or_else(|| "876000h".to_owned(), |_| retention.to_string())
 }

@@ -38,6 +38,7 @@ fn try_init(cluster: &str, to: &str, options: &[(&str, &str)]) -> Result<Written
         to_audit: &to_audit,
         to_recordings: values("recordings").next(),
         output: None,
+        gate_image: None,
     };
     let to = match to {
         "" => None,
@@ -110,7 +111,7 @@ fn eks_with_athena_copies_both_locations_and_announces_nothing() {
 fn new_tables_keep_their_settings_but_nothing_of_the_old_region() {
     let values = format!(
         "{EKS}  backups: true\n  dynamoAutoScaling: true\n  writeMinCapacity: 5\n{TABLE}auth:\n  teleportConfig:\n    \
-         teleport:\n      storage:\n        audit_retention_period: 2y\n        buffer_size: 9\n        \
+         teleport:\n      storage:\n        retention_period: 2y\n        buffer_size: 9\n        \
          audit_events_uri: dynamodb://log?endpoint=vpce-1.dynamodb.us-east-1.vpce.amazonaws.com\n        \
          audit_sessions_uri: s3://tapes/a?sse_kms_key=k&endpoint=minio:9000&region=eu-west-1\n"
     );
@@ -119,8 +120,8 @@ fn new_tables_keep_their_settings_but_nothing_of_the_old_region() {
         &format!("{}, {table}}}", EKS_STATE.trim_end_matches('}')),
         &format!(
             "audit, src: {{type: dynamodb, layout: audit, table_name: log, region: us-east-1, endpoint: \
-             https://vpce-1.dynamodb.us-east-1.vpce.amazonaws.com, audit_retention_period: 730d}}, dst: {{type: \
-             dynamodb, layout: audit, table_name: log, region: us-west-2, {table}, audit_retention_period: 730d}}, \
+             https://vpce-1.dynamodb.us-east-1.vpce.amazonaws.com, retention_period: 2y}}, dst: {{type: \
+             dynamodb, layout: audit, table_name: log, region: us-west-2, {table}, retention_period: 2y}}, \
              manage: {{stream: true}}"
         ),
         "recordings, src: {type: objects, layout: recordings, uri: s3://tapes/a?sse_kms_key=k&endpoint=minio:9000&\
@@ -190,9 +191,9 @@ fn each_audit_store_takes_a_destination_of_its_own_type_first() {
     let expected = [
         "state, src: {type: etcd, peers: [a:2379], prefix: /t/}, \
          dst: {type: etcd, peers: [b, c:1], prefix: /u/, tls_ca_file: /ca}",
-        "audit-2, src: {type: postgresql, layout: audit, conn_string: postgres://a/audit, audit_retention_period: 24h}, \
+        "audit-2, src: {type: postgresql, layout: audit, conn_string: postgres://a/audit, retention_period: 24h}, \
          dst: {type: postgresql, layout: audit, conn_string: postgresql://b/audit, auth_mode: azure, \
-         audit_retention_period: 24h}",
+         retention_period: 24h}",
         "audit-3, src: {type: objects, layout: audit_log, uri: file:///log}, \
          dst: {type: objects, layout: audit_log, uri: file:///mnt/log}",
         "recordings, src: {type: objects, layout: recordings, uri: s3://tapes}, \
@@ -215,11 +216,9 @@ fn an_option_takes_the_region_of_to() {
 
 #[test]
 fn events_that_never_expire_do_not_expire_in_the_copy() {
-    for keys in ["'postgres://a/audit#disable_cleanup=true'", "'dynamodb://events', audit_retention_period: '0'"] {
-        let cluster = storage(&format!("audit_events_uri: {keys}"));
-        let text = try_init(&cluster, "", &[("audit", "dynamodb://other")]).unwrap().text;
-        assert_eq!(text.matches("audit_retention_period: \"0s\"").count(), 2, "{text}");
-    }
+    let cluster = storage("audit_events_uri: 'postgres://a/audit#disable_cleanup=true'");
+    let text = try_init(&cluster, "", &[("audit", "dynamodb://other")]).unwrap().text;
+    assert_eq!(text.matches("retention_period: \"forever\"").count(), 2, "{text}");
 }
 
 #[test]

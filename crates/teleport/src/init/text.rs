@@ -3,6 +3,8 @@
 //! No input can change the structure of the file: keys come from fixed lists, values are quoted, `${` is escaped, and
 //! comments lose their line breaks.
 
+use std::path::Path;
+
 use driftless_core::model::is_loopback;
 use driftless_core::yaml::tree::{Node, Value};
 use driftless_core::yaml::write::{is_unprintable, line};
@@ -77,7 +79,20 @@ pub(super) fn write(plan: &Plan, request: &Request<'_>, enable_streams: bool) ->
         }
         warnings.extend(notes.iter().map(|note| format!("{name}: {note}")));
     }
-    Written { text, pipelines: plan.pipelines.iter().map(|pipeline| pipeline.name.clone()).collect(), warnings }
+    Written {
+        text,
+        standby: None,
+        pipelines: plan.pipelines.iter().map(|pipeline| pipeline.name.clone()).collect(),
+        warnings,
+    }
+}
+
+/// Returns the section that names the standby's `file`.
+pub(super) fn standby(file: &Path) -> String {
+    let config = line("config", &literal(&Value::Text(file.display().to_string())));
+    format!(
+        "\n# Teleport starts with this file after `promote`. `check` compares it with the cluster.\nstandby:\n  {config}"
+    )
 }
 
 /// Whether the configuration would hold a password or a secret key.

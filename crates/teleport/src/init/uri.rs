@@ -3,24 +3,25 @@
 use std::fmt;
 
 use driftless_core::error::{Error, Result};
+use driftless_core::model::Retention;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 use crate::init::keys::Keys;
 
 /// A URI. It may hold a password.
 #[derive(Clone, Default)]
-pub(super) struct Uri {
-    pub(super) scheme: String,
+pub(crate) struct Uri {
+    pub(crate) scheme: String,
     /// The text between `://` and the path, with user and password.
-    pub(super) host: String,
-    pub(super) path: String,
+    pub(crate) host: String,
+    pub(crate) path: String,
     query: String,
-    pub(super) fragment: String,
+    pub(crate) fragment: String,
 }
 
 impl Uri {
     /// Reads a URI. An absolute path counts as a `file://` URI.
-    pub(super) fn parse(text: &str) -> Result<Self> {
+    pub(crate) fn parse(text: &str) -> Result<Self> {
         let is_scheme = |scheme: &str| scheme.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
         let (scheme, rest) = match text.split_once("://") {
             Some((scheme, rest)) if !scheme.is_empty() && is_scheme(scheme) => (scheme, rest),
@@ -41,27 +42,37 @@ impl Uri {
         Ok(Self { scheme: scheme.to_ascii_lowercase(), host, path, query, fragment })
     }
 
-    pub(super) fn of_folder(path: &str) -> Self {
+    pub(crate) fn of_folder(path: &str) -> Self {
         let path = path.split('/').map(encode).collect::<Vec<_>>().join("/");
         Self { scheme: "file".to_owned(), path, ..Self::default() }
     }
 
     /// Returns the decoded parameters after the `?`.
-    pub(super) fn parameters(&self) -> Keys {
+    pub(crate) fn parameters(&self) -> Keys {
         pairs(&self.query)
     }
 
     /// Returns the decoded options after the `#`.
-    pub(super) fn options(&self) -> Keys {
+    pub(crate) fn options(&self) -> Keys {
         pairs(&self.fragment)
     }
 
     /// Sets a parameter, or removes it if `value` is `None`.
-    pub(super) fn with(mut self, name: &str, value: Option<&str>) -> Self {
-        let others = self.query.split('&').filter(|pair| !pair.is_empty() && pair.split('=').next() != Some(name));
-        let pairs = others.map(str::to_owned).chain(value.map(|value| format!("{name}={}", encode(value))));
-        self.query = pairs.collect::<Vec<_>>().join("&");
-        self
+    pub(crate) fn with(self, name: &str, value: Option<&str>) -> Self {
+        Self { query: with_pair(&self.query, name, value), ..self }
+    }
+
+    /// The same for an option after the `#`.
+    pub(crate) fn with_option(self, name: &str, value: Option<&str>) -> Self {
+        Self { fragment: with_pair(&self.fragment, name, value), ..self }
+    }
+
+    /// Sets the options with which Teleport keeps audit events in PostgreSQL this long.
+    pub(crate) fn with_retention(self, retention: Retention) -> Self {
+        match retention {
+            Retention::Forever => self.with_option("disable_cleanup", Some("true")),
+            Retention::For(_) => self.with_option("retention_period", Some(&retention.to_string())),
+        }
     }
 }
 
@@ -79,12 +90,21 @@ fn pairs(text: &str) -> Keys {
 }
 
 /// Percent-encodes each byte that may have a meaning in a URI.
-pub(super) fn encode(text: &str) -> String {
+pub(crate) fn encode(text: &str) -> String {
     const SPECIAL: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
     utf8_percent_encode(text, SPECIAL).to_string()
 }
 
 /// Decodes percent-encoding. A `%` without two hexadecimal digits stays as it is.
-pub(super) fn decode(text: &str) -> String {
+pub(crate) fn decode(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
+}
+
+fn with_pair(text: &str, name: &str, value: Option<&str>) -> String {
+    let others = text.split('&').filter(|pair| !pair.is_empty() && pair.split('=').next() != Some(name));
+    others
+        .map(str::to_owned)
+        .chain(value.map(|value| format!("{name}={}", encode(value))))
+        .collect::<Vec<_>>()
+        .join("&")
 }

@@ -6,6 +6,10 @@ use std::sync::LazyLock;
 use clap::{ArgAction, ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
+mod failover;
+
+pub(crate) use self::failover::{Drill, Failback, Gate, Promote, Reverse};
+
 /// The end of `--help`.
 const EXAMPLES: &str = "Examples:
   driftless init --helm-values values.yaml --to us-west-2 -o clone.yaml   write the configuration for a cluster
@@ -158,28 +162,32 @@ With --json the last line is {\"event\":\"done\",\"name\":…,\"at\":…,\"items
     Status(Status),
     /// Fail over: make the replica the live backend of its cluster, after an outage or for a planned move
     #[command(after_help = "\
-Refuses a replica on which no auth server can start. If the source answers, first copies the last changes and compares \
-both sides. If the source does not answer, says how many seconds of changes may be missing, and asks you to confirm. \
-After the promotion, driftless refuses to write to the replica, whatever the configuration says. After a crash, run the \
-same command again to finish.\n\n\
-Exit codes: 0 promoted (now or earlier), 1 not possible now, 2 refused: a person must act.")]
+Says whether the source is healthy, silent, still written, or no longer the cluster. From a healthy source, it first \
+copies the last changes, and compares both sides. Any other needs --source-lost, or your answer at the terminal. \
+Refuses a replica on which the standby cannot run. Afterwards driftless writes nothing there, runs `on_promote`, and \
+prints the steps that are left. After a crash, run the same command again to finish.\n\n\
+Exit codes, also of --dry-run: 0 promoted (now or earlier), 1 failed, 2 refused.")]
     Promote(Promote),
+    /// After `promote`: make the old backend the replica, so that the next `promote` goes back
+    #[command(after_help = "\
+Needs an answer from both sides, and no auth server on the old one. Fetches the last recordings, turns the pipelines \
+around, and waits until the old backend is a complete replica. Lists what only the old backend had, for `tctl create`. \
+From then on, `run` with the same file follows the live backend. If it is interrupted, run it again.")]
+    Failback(Failback),
     /// Rehearse a failover: start an auth server on a scratch copy, and measure how long it takes
     #[command(
         after_help = "Copies the destination into a temporary SQLite backend in `state_dir`, and starts your own \
                             `teleport` on it. That server listens only on 127.0.0.1, and cannot act on other systems, \
-                            because it gets no integrations. Compares its cluster name, authorities and users with \
-                            those of the replica, and removes everything. Only reads the destination, so you need not \
+                            because it gets no integrations. Lets it sign certificates with `tctl`, restarts it, compares its pins with those that the pipeline first saw, and removes everything. Only reads the destination, so you need not \
                             stop `run`. Exit code 1 if the rehearsal fails."
     )]
     Drill(Drill),
     /// Exit with 0 only if the replica was promoted, so an auth server may start; use it in an init container
     Gate(Gate),
-    /// Print the configuration that copies a promoted backend back into the old one
+    /// Write a new configuration whose source is the promoted backend, to replicate it to a third place
     #[command(after_help = "\
-Use it after `promote`. Swaps `src` and `dst`. With the result, `run` makes the old backend an exact copy. Before it \
-replaces or removes items there, it saves them in `replaced.jsonl`, without credentials.")]
-    Reverse(Target),
+Use it after `promote`. Swaps `src` and `dst`; then change `dst`. To return to the old backend, use `failback`.")]
+    Reverse(Reverse),
     /// Remove a pipeline: remove its checkpoints, replication slot and journal; the copied data stays
     #[command(after_help = "\
 Drops the replication slot at a PostgreSQL source. Removes the journal, so you can no longer restore a past state from \
@@ -249,7 +257,10 @@ pub(crate) struct Init {
     /// Allow `run` to turn on the stream of a DynamoDB audit table, without asking
     #[arg(long)]
     pub enable_streams: bool,
-    /// Write a new file that only you can read; without it, print the configuration
+    /// Let the standby's auth servers wait for `promote`, in an init container with this image of driftless
+    #[arg(long, value_name = "IMAGE", requires_all = ["helm_values", "output"])]
+    pub gate_image: Option<String>,
+    /// Write a new file that only you can read, and the standby's configuration beside it; without it, print the first
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
 }
@@ -271,7 +282,8 @@ pub(crate) struct Follow {
     /// Take the pipeline over from its current owner at once, instead of standing by
     #[arg(long)]
     pub takeover: bool,
-    /// Replace the replica even if it came from another source, if others changed it, or if the source is now empty
+    /// Replace the replica even if it came from another source, if others changed it, or if the source is empty,
+    /// damaged or rolled back
     #[arg(long)]
     pub replace_copy: bool,
     /// Whether to overwrite a running cluster.
@@ -340,54 +352,13 @@ pub(crate) struct Verify {
     /// For the repair, take the pipeline over from the process that owns it
     #[arg(long, requires = "repair")]
     pub takeover: bool,
-    /// Replace the replica even if it came from another source, if others changed it, or if the source is now empty
+    /// Replace the replica even if it came from another source, if others changed it, or if the source is empty,
+    /// damaged or rolled back
     #[arg(long, requires = "repair")]
     pub replace_copy: bool,
     /// Whether to overwrite a running cluster.
     #[command(flatten)]
     pub overwrite: Overwrite,
-}
-
-/// Options of `promote`.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct Promote {
-    /// Which configuration.
-    #[command(flatten)]
-    pub target: Target,
-    /// Only say what would happen, and what would be lost
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Confirm that the source is lost for good, without being asked
-    #[arg(long)]
-    pub source_lost: bool,
-    /// Confirm that the auth servers of the source are stopped, without being asked
-    #[arg(long)]
-    pub servers_stopped: bool,
-}
-
-/// Options of `drill`.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct Drill {
-    /// Which configuration.
-    #[command(flatten)]
-    pub target: Target,
-    /// The `teleport` program to start; the one in PATH by default
-    #[arg(long, value_name = "FILE", default_value = "teleport", hide_default_value = true)]
-    pub teleport: PathBuf,
-    /// The license file of Teleport Enterprise
-    #[arg(long, value_name = "FILE")]
-    pub license: Option<PathBuf>,
-}
-
-/// Options of `gate`.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct Gate {
-    /// Which configuration.
-    #[command(flatten)]
-    pub target: Target,
-    /// Wait until an auth server may start
-    #[arg(long)]
-    pub wait: bool,
 }
 
 /// Options of `status`.
@@ -407,7 +378,7 @@ pub(crate) struct Check {
     /// Which configuration.
     #[command(flatten)]
     pub target: Target,
-    /// Print the minimal IAM policy for each side that is a DynamoDB table; connects to nothing
+    /// Print the minimal IAM policy of driftless, and that of the auth servers; connects to nothing
     #[arg(long)]
     pub print_iam: bool,
 }
@@ -468,7 +439,7 @@ mod tests {
 
     #[test]
     fn the_version_can_name_every_default_feature() {
-        let default = include_str!("../../Cargo.toml").lines().find(|line| line.starts_with("default = ")).unwrap();
+        let default = include_str!("../../../Cargo.toml").lines().find(|line| line.starts_with("default = ")).unwrap();
         assert_eq!(default.split('"').skip(1).step_by(2).collect::<Vec<_>>(), FEATURES.map(|(name, _)| name));
     }
 }

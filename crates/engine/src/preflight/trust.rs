@@ -1,0 +1,136 @@
+//! Decides whether the source may still change the replica.
+//!
+//! To a comparison, a source that is empty, damaged, rolled back or another one looks as if rows had been deleted. The
+//! replica may then hold the only good data. So each resync, repair and promotion asks here first.
+
+use driftless_core::error::Result;
+use driftless_core::model::{Batch, CheckpointEntry, PartitionId, PipelineRecord, Position};
+
+use super::{UPDATE, holds_any};
+use crate::admit::Fact;
+use crate::mode::Mode;
+use crate::pipeline::Pipeline;
+use crate::plan;
+
+/// How the source is related to the replica.
+pub(super) enum Kinship {
+    /// Both hold the same cluster. With the keys of its vital items.
+    SameCluster(Vec<String>),
+    Other(Fact),
+    /// Nothing says that the replica has another source.
+    Unknown,
+}
+
+/// Returns why the source cannot be trusted, if there is a sign of it. `record` is the sink's record of the pipeline.
+/// Only reads.
+///
+/// # Errors
+/// When a side does not answer.
+pub async fn distrust(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> Result<Option<Fact>> {
+    if let Some(source) = &pipeline.source_identity
+        && let Some(damage) = source.damage().await?
+    {
+        return Ok(Some(Fact::DamagedSource(damage)));
+    }
+    let found = match kinship(pipeline, record).await? {
+        Kinship::Other(fact) => Some(fact),
+        // The operator has chosen this past state from a journal.
+        _ if pipeline.source_identity.is_none() => None,
+        Kinship::SameCluster(vital) => missing(pipeline, &vital).await?,
+        Kinship::Unknown => {
+            let is_emptied = pipeline.settings.mode != Mode::Overlay
+                && !holds_any(&*pipeline.source_store).await?
+                && holds_any(&*pipeline.sink_store).await?;
+            is_emptied.then_some(Fact::EmptySource)
+        }
+    };
+    let (None, Some(source), Some(record)) = (&found, &pipeline.source_identity, record) else { return Ok(found) };
+    let frontier = record.frontier();
+    let lineage = frontier
+        .entries()
+        .find_map(|(entry, _)| if let CheckpointEntry::Lineage(text) = entry { Some(text) } else { None });
+    Ok(source.rollback(lineage, &frontier.tail()).await?.map(Fact::RolledBack))
+}
+
+/// Fails if the source cannot be trusted, unless the operator lets it replace the replica.
+pub(crate) async fn refuse_untrusted_source(pipeline: &Pipeline) -> Result<()> {
+    let record =
+        if pipeline.source_identity.is_some() { pipeline.sink.inspect(&pipeline.settings.id).await? } else { None };
+    if pipeline.permissions().replace_copy {
+        return Ok(());
+    }
+    distrust(pipeline, record.as_ref()).await?.map_or(Ok(()), |fact| pipeline.admit(UPDATE, fact))
+}
+
+/// Fails if the source is not the one that was copied, unless the operator lets it replace the replica.
+pub(crate) async fn refuse_other_source(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> Result<()> {
+    if !pipeline.permissions().replace_copy
+        && let Kinship::Other(fact) = kinship(pipeline, record).await?
+    {
+        pipeline.admit(UPDATE, fact)?;
+    }
+    Ok(())
+}
+
+pub(super) async fn kinship(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> Result<Kinship> {
+    let Some(key) = pipeline.converter.identity_key() else {
+        let known = record.zip(identity(pipeline).await?);
+        let is_other = known.is_some_and(|(record, identity)| !plan::may_come_from(&record.checkpoints(), &identity));
+        return Ok(if is_other { Kinship::Other(Fact::OtherSource) } else { Kinship::Unknown });
+    };
+    let [source, sink] = get_both(pipeline, &[key]).await?;
+    let id = |rows: &Batch, from_sink| {
+        rows.rows().next().map_or(Ok(None), |row| pipeline.converter.identity(row, from_sink))
+    };
+    Ok(match (id(&source, false)?, id(&sink, true)?) {
+        (_, None) => Kinship::Unknown,
+        (None, Some(_)) => Kinship::Other(Fact::ClusterGone),
+        (source, sink) if source != sink => Kinship::Other(Fact::OtherCluster),
+        _ => Kinship::SameCluster(pipeline.converter.vital_keys(sink.row(0))?),
+    })
+}
+
+/// Names the `vital` items that are intact in the replica, and not at the source.
+async fn missing(pipeline: &Pipeline, vital: &[String]) -> Result<Option<Fact>> {
+    if vital.is_empty() {
+        return Ok(None);
+    }
+    let keys: Vec<_> = vital.iter().map(String::as_bytes).collect();
+    let ([source, sink], mut lost) = (get_both(pipeline, &keys).await?, Vec::new());
+    for key in vital {
+        let is_intact = |rows: &Batch, from_sink| {
+            rows.rows()
+                .find(|row| row.key == key.as_bytes())
+                .map_or(Ok(false), |row| pipeline.converter.is_intact(row, from_sink))
+        };
+        if is_intact(&sink, true)? && !is_intact(&source, false)? {
+            lost.push(key.as_str());
+        }
+    }
+    Ok((!lost.is_empty()).then(|| Fact::DamagedSource(format!("it has lost {}", lost.join(", ")))))
+}
+
+/// Reads `keys` from the source and from the sink of a key-value layout.
+async fn get_both(pipeline: &Pipeline, keys: &[&[u8]]) -> Result<[Batch; 2]> {
+    let Some(table) = pipeline.source_store.tables().await?.pop() else {
+        return Ok([Batch::unpooled(), Batch::unpooled()]);
+    };
+    let source = pipeline.source_store.get(&table, keys, Batch::unpooled()).await?;
+    Ok([source, pipeline.sink_store.get(&table, keys, Batch::unpooled()).await?])
+}
+
+/// Returns the checkpoint entries that record the source's identity and lineage.
+pub(crate) async fn source_entries(pipeline: &Pipeline) -> Result<Vec<(PartitionId, Position)>> {
+    let Some(source) = &pipeline.source_identity else { return Ok(Vec::new()) };
+    let identity = identity(pipeline).await?.map(|identity| plan::source(&identity));
+    let lineage = source.lineage().await?.map(|text| CheckpointEntry::Lineage(&text).id());
+    Ok(identity.into_iter().chain(lineage).map(|entry| (entry, Position::End)).collect())
+}
+
+/// Returns the identity of the source's store, or `None` if the data identifies itself, as a cluster does.
+async fn identity(pipeline: &Pipeline) -> Result<Option<String>> {
+    match &pipeline.source_identity {
+        Some(source) if pipeline.converter.identity_key().is_none() => source.identity().await,
+        _ => Ok(None),
+    }
+}

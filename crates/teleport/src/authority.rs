@@ -1,0 +1,140 @@
+//! Reads the resource `cert_authority`: its pins, where its private keys are, and its rotation.
+
+use aws_lc_rs::digest::{SHA256, digest};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use jiff::Timestamp;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::server::ParsedCertificate;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// The types of authorities in Teleport 14 to 19.
+pub(crate) const TYPES: [&str; 13] = [
+    "host",
+    "user",
+    "db",
+    "db_client",
+    "openssh",
+    "jwt",
+    "saml_idp",
+    "oidc_idp",
+    "spiffe",
+    "okta",
+    "awsra",
+    "bound_keypair",
+    "windows",
+];
+
+/// A certificate authority.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Authority {
+    /// The type, such as `host`.
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// The name of the authority's cluster: the store's own cluster, or a trusted cluster.
+    pub cluster: String,
+    /// The pins (hashes of the public keys) of the authority's certificates, as `tctl status` prints them.
+    pub pins: Vec<String>,
+    /// How its private keys are stored.
+    pub keys: Keys,
+    /// The phase of a rotation in progress, such as `update_clients`.
+    pub rotation: Option<String>,
+    /// When a rotation last began or ended.
+    pub rotated_at: Option<Timestamp>,
+    #[serde(skip)]
+    pub(crate) locations: Vec<KeyLocation>,
+}
+
+/// How the private keys of an authority are stored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Keys {
+    /// The store has no private key.
+    #[default]
+    Missing,
+    /// The store has the private keys.
+    Stored,
+    /// The keys are in a key management service or a hardware module, and the store only names them.
+    Elsewhere,
+}
+
+/// Where one private key is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum KeyLocation {
+    Backend,
+    /// With the key's ARN.
+    AwsKms(String),
+    /// With the name of the key's version.
+    GcpKms(String),
+    /// With the id of the only auth server that uses the key.
+    Pkcs11(String),
+    Unknown,
+}
+
+impl Authority {
+    pub(crate) fn new(kind: &str, cluster: &str, resource: &Value) -> Self {
+        let (locations, rotation) = (keys(resource), &resource["spec"]["rotation"]);
+        Self {
+            kind: kind.to_owned(),
+            cluster: cluster.to_owned(),
+            pins: pins(&resource["spec"]["active_keys"]["tls"]),
+            keys: match locations[..] {
+                [] => Keys::Missing,
+                _ if locations.contains(&KeyLocation::Backend) => Keys::Stored,
+                _ => Keys::Elsewhere,
+            },
+            rotation: rotation["phase"].as_str().filter(|phase| !["", "standby"].contains(phase)).map(str::to_owned),
+            rotated_at: ["started", "last_rotated"].iter().filter_map(|key| rotation[key].as_str()?.parse().ok()).max(),
+            locations,
+        }
+    }
+
+    /// Whether an auth server that first starts now cannot start again with the certificates that it keeps in `proc`.
+    pub fn hinders_restart(&self) -> bool {
+        self.kind == "host" && matches!(self.rotation.as_deref(), Some("update_clients" | "update_servers"))
+    }
+
+    /// Whether this is the authority `earlier`, or what a rotation has made of it.
+    pub(crate) fn continues(&self, earlier: &Self) -> bool {
+        let has_rotated =
+            self.rotated_at > earlier.rotated_at || (self.rotated_at.is_some() && self.rotation != earlier.rotation);
+        let has_pin = earlier.pins.is_empty() || earlier.pins.iter().any(|pin| self.pins.contains(pin));
+        (&self.kind, &self.cluster) == (&earlier.kind, &earlier.cluster) && (has_pin || has_rotated)
+    }
+}
+
+/// Returns where the active private keys of an authority are.
+pub(crate) fn keys(resource: &Value) -> Vec<KeyLocation> {
+    let location = |pair: &Value| {
+        let key = pair["key"].as_str().or(pair["private_key"].as_str()).filter(|key| !key.is_empty())?;
+        let key = BASE64_STANDARD.decode(key).unwrap_or_default();
+        // Type 0 means that the field holds the key itself. Teleport omits a type that is 0.
+        let is_raw = ["key_type", "private_key_type"].iter().all(|name| pair[name].as_u64().unwrap_or(0) == 0);
+        Some(match std::str::from_utf8(&key).unwrap_or_default().split_once(':') {
+            Some(("awskms", arn)) => KeyLocation::AwsKms(arn.to_owned()),
+            Some(("gcpkms", name)) => KeyLocation::GcpKms(name.to_owned()),
+            Some(("pkcs11", id)) => {
+                let id: Value = serde_json::from_str(id).unwrap_or_default();
+                id["host_id"].as_str().map_or(KeyLocation::Unknown, |host| KeyLocation::Pkcs11(host.to_owned()))
+            }
+            _ if is_raw => KeyLocation::Backend,
+            _ => KeyLocation::Unknown,
+        })
+    };
+    let pairs = ["tls", "ssh", "jwt"].into_iter().filter_map(|kind| resource["spec"]["active_keys"][kind].as_array());
+    pairs.flatten().filter_map(location).collect()
+}
+
+/// Returns the pins of the certificates in `pairs`: the SHA-256 hash of each public key.
+fn pins(pairs: &Value) -> Vec<String> {
+    let pin = |pair: &Value| {
+        let pem = BASE64_STANDARD.decode(pair["cert"].as_str()?).ok()?;
+        let certificate = CertificateDer::from_pem_slice(&pem).ok()?;
+        let parsed = ParsedCertificate::try_from(&certificate).ok()?;
+        let hash = digest(&SHA256, &parsed.subject_public_key_info());
+        Some(format!("sha256:{}", hex::encode(hash)))
+    };
+    pairs.as_array().into_iter().flatten().filter_map(pin).collect()
+}

@@ -1,0 +1,266 @@
+//! Writes the standby's `teleport.yaml` or Helm values: the user's own file, with the addresses of the replica.
+
+use driftless_core::error::Result;
+use driftless_core::model::Retention;
+use driftless_core::yaml::{edit, tree};
+use serde_json::{Value, json};
+
+use super::cluster::Cluster;
+use super::plan::Plan;
+use super::store::{RETENTION, Store, dynamodb_retention};
+use super::uri::{Uri, decode};
+
+/// The keys of `storage:` that say where a backend is, and how to log in to PostgreSQL.
+const ADDRESS: [&str; 6] = ["table_name", "conn_string", "change_feed_conn_string", "peers", "prefix", "path"];
+const LOGIN: [&str; 3] = ["auth_mode", "gcp_connection_name", "gcp_ip_type"];
+/// The keys for etcd that stay unless the destination sets them.
+const ETCD: [&str; 5] = ["tls_ca_file", "tls_cert_file", "tls_key_file", "username", "password_file"];
+
+/// The text of a cluster's file, while it becomes the standby's.
+struct Draft<'a> {
+    file: &'a str,
+    text: String,
+    cluster: &'a Cluster,
+    plan: &'a Plan,
+    /// The standby's `storage.region`.
+    region: Option<String>,
+    notes: Vec<String>,
+}
+
+/// Returns the standby's file, and what the operator must look at. `text` is the `file` that describes `cluster`.
+pub(super) fn write(
+    file: &str,
+    text: &str,
+    cluster: &Cluster,
+    plan: &Plan,
+    gate_image: Option<&str>,
+) -> Result<(String, Vec<String>)> {
+    let region = plan.pipelines.iter().find_map(|pipeline| match &pipeline.dst {
+        Store::DynamoDb(keys) => keys.str("region").map(str::to_owned),
+        Store::Objects(uri) => uri.parameters().str("region").map(str::to_owned),
+        _ => None,
+    });
+    let mut draft = Draft { file, text: text.to_owned(), cluster, plan, region, notes: Vec::new() };
+    draft.chart(gate_image)?;
+    draft.data_dir()?;
+    draft.state()?;
+    draft.audit()?;
+    draft.recordings()?;
+    draft.region()?;
+    Ok((draft.text, draft.notes))
+}
+
+impl<'a> Draft<'a> {
+    fn replica(&self, source: &Store) -> Option<&'a Store> {
+        self.plan
+            .pipelines
+            .iter()
+            .find(|pipeline| pipeline.src.address() == source.address())
+            .map(|pipeline| &pipeline.dst)
+    }
+
+    fn read(&self) -> Result<Cluster> {
+        Cluster::parse(self.file, &self.text, None)
+    }
+
+    fn storage(&self, key: &str) -> &'a Value {
+        &self.cluster.config["teleport"]["storage"][key]
+    }
+
+    /// Sets a value of the chart wherever the file has it: at the top, and under `auth:`. Adds it under `auth:` if
+    /// `may_add`.
+    fn set_value(&mut self, path: &[&str], value: &Value, mut may_add: bool) -> Result<()> {
+        let wrapper = self.cluster.chart.as_ref().and_then(|chart| chart.wrapper.as_deref());
+        let top = tree::parse(self.file, &self.text)?.value.json();
+        for section in [&[][..], &["auth"]] {
+            let path = [wrapper.as_slice(), section, path].concat();
+            if !path.iter().fold(&top, |map, key| &map[key]).is_null() || (may_add && !section.is_empty()) {
+                (self.text, may_add) = (edit::set(self.file, &self.text, &path, value)?, false);
+            }
+        }
+        Ok(())
+    }
+
+    /// Sets a key of `teleport.yaml`, unless it has this value already.
+    fn set(&mut self, path: &[&str], value: &Value) -> Result<()> {
+        if self.cluster.chart.is_none() {
+            self.text = edit::set(self.file, &self.text, path, value)?;
+        } else if path.iter().fold(&self.read()?.config, |map, key| &map[key]) != value {
+            self.set_value(&[&["teleportConfig"], path].concat(), value, true)?;
+        }
+        Ok(())
+    }
+
+    fn set_storage(&mut self, key: &str, value: impl Into<Value>) -> Result<()> {
+        self.set(&["teleport", "storage", key], &value.into())
+    }
+
+    /// Changes the chart's own values for AWS, and adds the gate. All other addresses go into `teleportConfig`.
+    fn chart(&mut self, gate_image: Option<&str>) -> Result<()> {
+        let Some(chart) = &self.cluster.chart else { return Ok(()) };
+        let name = |source: &Store| match (source, self.replica(source)?) {
+            (Store::DynamoDb(_), Store::DynamoDb(keys)) => keys.str("table_name").map(str::to_owned),
+            (_, Store::Objects(uri)) if uri.scheme == "s3" => Some(format!("{}{}", uri.host, uri.path)),
+            _ => None,
+        };
+        let aws = [
+            ("region", self.region.clone()),
+            ("backendTable", name(&self.cluster.state)),
+            ("auditLogTable", self.cluster.audit.iter().find_map(name)),
+            ("sessionRecordingBucket", name(&self.cluster.recordings)),
+        ];
+        for (key, value) in aws.into_iter().filter(|(_, value)| value.is_some()) {
+            self.set_value(&["aws", key], &value.into(), false)?;
+        }
+        let Some(image) = gate_image else {
+            self.notes.push("it has no gate, so install it only after `promote`; with `--gate-image`, its auth servers wait for that".into());
+            return Ok(());
+        };
+        let gate = [
+            (
+                "initContainers",
+                json!({"name": "gate", "image": image, "args": ["gate", "--wait", "-c", "/etc/driftless/clone.yaml"]}),
+            ),
+            ("extraVolumes", json!({"name": "driftless", "secret": {"secretName": "driftless"}})),
+            ("extraVolumeMounts", json!({"name": "driftless", "mountPath": "/etc/driftless", "readOnly": true})),
+        ];
+        for (key, entry) in gate {
+            // A list under `auth:` replaces the one at the top, which proxies get too.
+            let all = chart.values[key].as_array().into_iter().flatten().cloned().chain([entry]).collect();
+            self.text = edit::set(
+                self.file,
+                &self.text,
+                &[chart.wrapper.as_deref().as_slice(), &["auth", key]].concat(),
+                &all,
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Teleport finds the old events of its default log only in `log` of its `data_dir`.
+    fn data_dir(&mut self) -> Result<()> {
+        let default = self.cluster.audit.first().filter(|_| self.storage("audit_events_uri").is_null());
+        let Some(Store::Objects(log)) = default.and_then(|source| self.replica(source)) else { return Ok(()) };
+        let log = decode(&log.path);
+        match log.trim_end_matches('/').strip_suffix("/log") {
+            Some(folder) => {
+                self.set(&["teleport", "data_dir"], &folder.into())?;
+                self.notes.push(format!(
+                    "its `data_dir` is {folder}; if the cluster has a license.pem in its own, copy that there"
+                ));
+            }
+            None => self
+                .notes
+                .push(format!("it finds old audit events only if {log} is mounted as `log` in its `data_dir`")),
+        }
+        Ok(())
+    }
+
+    fn state(&mut self) -> Result<()> {
+        let Some(replica) = self.replica(&self.cluster.state) else { return Ok(()) };
+        let (kind, keys) = match replica {
+            _ if self.read()?.state.address() == replica.address() => return Ok(()),
+            Store::DynamoDb(keys) => ("dynamodb", keys),
+            Store::Postgres(keys) => ("postgresql", keys),
+            Store::Etcd(keys) => ("etcd", keys),
+            Store::Sqlite(keys) => ("sqlite", keys),
+            _ => return Ok(()),
+        };
+        if replica.name() != self.cluster.state.name() || self.storage("type").is_null() {
+            self.set_storage("type", kind)?;
+        }
+        for key in ADDRESS.into_iter().chain(LOGIN).chain(ETCD.into_iter().filter(|key| keys.has(key))) {
+            self.set_storage(key, keys.json()[key].take())?;
+        }
+        Ok(())
+    }
+
+    fn audit(&mut self) -> Result<()> {
+        let known = self.storage("audit_events_uri");
+        let texts =
+            known.as_array().map_or(std::slice::from_ref(known), Vec::as_slice).iter().filter_map(Value::as_str);
+        let uris =
+            texts.zip(&self.cluster.audit).map(|(text, source)| self.uri(text, source)).collect::<Result<Vec<_>>>()?;
+        match &uris[..] {
+            [] => Ok(()),
+            [one] if known.is_string() => self.set_storage("audit_events_uri", one.as_str()),
+            _ => self.set_storage("audit_events_uri", uris),
+        }
+    }
+
+    fn recordings(&mut self) -> Result<()> {
+        let source = &self.cluster.recordings;
+        let uri =
+            match (self.storage("audit_sessions_uri").as_str().filter(|text| !text.is_empty()), self.replica(source)) {
+                (Some(text), _) => self.uri(text, source)?,
+                (None, Some(replica @ Store::Objects(uri)))
+                    if self.read()?.recordings.address() != replica.address() =>
+                {
+                    uri.to_string()
+                }
+                (None, _) => return Ok(()),
+            };
+        self.set_storage("audit_sessions_uri", uri)
+    }
+
+    /// Returns the URI of the replica of `source`, with all options in `text` that are no address.
+    fn uri(&mut self, text: &str, source: &Store) -> Result<String> {
+        let (old, replica) = (Uri::parse(text)?, self.replica(source));
+        let is_converted = replica.is_some_and(|replica| replica.name() != source.name());
+        let retention = replica
+            .and_then(Store::retention)
+            .filter(|new| Some(*new) != if is_converted { Some(Retention::USUAL) } else { source.retention() });
+        let new = match (source, replica) {
+            (Store::Athena { events, large_events }, _) => {
+                let locations = [("locationS3", Some(events)), ("largeEventsS3", large_events.as_ref())];
+                locations.into_iter().fold(old.clone(), |uri, (key, from)| {
+                    match from.and_then(|from| self.replica(&Store::Objects(from.clone()))) {
+                        Some(Store::Objects(to)) => uri.with(key, Some(&format!("s3://{}{}", to.host, to.path))),
+                        _ => uri,
+                    }
+                })
+            }
+            (_, Some(Store::DynamoDb(keys))) => {
+                if let Some(retention) = retention {
+                    self.set_storage(RETENTION, dynamodb_retention(retention))?;
+                }
+                let mut uri = if is_converted { Uri::parse("dynamodb://")? } else { old.clone() };
+                uri.host = keys.str("table_name").unwrap_or_default().to_owned();
+                uri.with("region", keys.str("region")).with("endpoint", keys.str("endpoint"))
+            }
+            (_, Some(Store::Postgres(keys))) => {
+                let mut uri = Uri::parse(keys.str("conn_string").unwrap_or_default())?;
+                uri.fragment.clone_from(&old.fragment);
+                let uri = LOGIN.into_iter().fold(uri, |uri, key| uri.with_option(key, keys.str(key)));
+                retention.into_iter().fold(uri, Uri::with_retention)
+            }
+            (_, Some(Store::Objects(uri))) => uri.clone(),
+            _ => return Ok(text.to_owned()),
+        };
+        let is_implied = !old.parameters().has("region") && new.parameters().str("region") == self.region.as_deref();
+        Ok(if is_implied { new.with("region", None) } else { new }.to_string())
+    }
+
+    /// Changes the region, and notes what else belongs to the old region or machine.
+    fn region(&mut self) -> Result<()> {
+        let config = &self.cluster.config;
+        let key_store = &config["auth_service"]["ca_key_params"];
+        if let Some(region) = self.region.clone() {
+            self.set_storage("region", region.as_str())?;
+            if key_store["aws_kms"].is_object() {
+                self.set(&["auth_service", "ca_key_params", "aws_kms", "region"], &region.into())?;
+            }
+        }
+        if key_store.is_object() {
+            self.notes.push("`ca_key_params` keeps private keys outside the backend, where driftless cannot copy them; after the initial snapshot, `check` says whether the standby can use them".into());
+        }
+        let old = self.cluster.region.as_deref().filter(|old| self.region.as_deref().is_some_and(|new| new != *old));
+        for (index, line) in self.text.lines().enumerate().filter(|(_, line)| !line.trim_start().starts_with('#')) {
+            let word = old.into_iter().chain(["advertise_ip"]).find(|word| line.contains(word));
+            self.notes.extend(
+                word.map(|word| format!("line {} has `{word}`, which may work only for the old cluster", index + 1)),
+            );
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,175 @@
+//! Compares the standby's `storage:` with the replica, and with the audit settings that the cluster has recorded.
+
+use std::slice::from_ref;
+
+use driftless_core::model::{Finding, Retention};
+use serde_json::Value;
+
+use super::Review;
+use crate::cluster::ClusterSettings;
+use crate::init::cluster::Cluster;
+use crate::init::keys::Keys;
+use crate::init::store::{Part, RETENTION, Store, dynamodb_retention};
+use crate::init::uri::{Uri, decode};
+
+/// The resource in which the auth server that started last has recorded the audit keys of its `storage:`.
+const AUDIT: &str = "/cluster_configuration/audit";
+
+impl Review<'_> {
+    pub(super) fn storage(&self, file: &Cluster) -> Vec<Finding> {
+        let [Ok(source), Ok(replica)] = [self.source, self.replica].map(Cluster::with_storage) else {
+            return Vec::new();
+        };
+        let mut all =
+            Vec::from_iter(address(Part::State, from_ref(&file.state), &replica.state, from_ref(&source.state)));
+        for table in replica.audit.iter().filter(|store| store.retention().is_some()) {
+            all.extend(address(Part::Audit, &file.audit, table, &source.audit));
+        }
+        if !self.replica["audit_sessions_uri"].is_null() {
+            all.extend(address(
+                Part::Recordings,
+                from_ref(&file.recordings),
+                &replica.recordings,
+                from_ref(&source.recordings),
+            ));
+        }
+        if let Some((now, next)) = self.settings.retention().or(retention(&source)).zip(retention(file))
+            && next < now
+        {
+            all.push(Finding::error(
+format!("the standby would delete audit events after {next}, and the cluster keeps them {now}"),
+"set `retention_period` in its `storage` (DynamoDB), or after the `#` of its `audit_events_uri` (PostgreSQL)",
+));
+        }
+        let (now, next) = (&self.settings.get(AUDIT)["spec"], &file.config["teleport"]["storage"]);
+        let has_table = file.audit.iter().chain([&file.state]).any(|store| matches!(store, Store::DynamoDb(_)));
+        let lost = ["auto_scaling", "continuous_backups"]
+            .into_iter()
+            .filter(|key| has_table && now[key] == true && next[key] != true);
+        all.extend(lost.map(|key| {
+            Finding::warning(format!("the cluster has `{key}`, and the standby has not"), "set it in its `storage`")
+        }));
+        all
+    }
+}
+
+impl ClusterSettings {
+    /// Returns how long the cluster keeps audit events in a table, if it has recorded that.
+    pub fn retention(&self) -> Option<Retention> {
+        retention(&Cluster::with_storage(&self.get(AUDIT)["spec"]).ok()?)
+    }
+}
+
+fn retention(cluster: &Cluster) -> Option<Retention> {
+    cluster.audit.iter().filter_map(Store::retention).max()
+}
+
+/// Completes the keys of a `storage:` that only has addresses. Adds `region`, and what the cluster's `audit_events_uri`
+/// says besides an address. The retention is the cluster's, or the `configured` one if that is longer.
+pub fn with_audit_settings(mut storage: Value, settings: &ClusterSettings, configured: Option<Retention>) -> Value {
+    let uris = |list: &Value| {
+        list.as_array()
+            .map_or(from_ref(list), Vec::as_slice)
+            .iter()
+            .filter_map(|one| Uri::parse(one.as_str()?).ok())
+            .collect::<Vec<_>>()
+    };
+    let (old, mut new) = (uris(&settings.get(AUDIT)["spec"]["audit_events_uri"]), uris(&storage["audit_events_uri"]));
+    let region = new
+        .iter()
+        .chain(&uris(&storage["audit_sessions_uri"]))
+        .find_map(|uri| uri.parameters().str("region").map(str::to_owned));
+    if storage["region"].is_null() && region.is_some() {
+        storage["region"] = region.into();
+    }
+    if let Some(retention) = settings.retention().max(configured).filter(|retention| *retention != Retention::USUAL) {
+        for uri in &mut new {
+            match uri.scheme.as_str() {
+                "dynamodb" => storage[RETENTION] = dynamodb_retention(retention).into(),
+                _ => *uri = uri.clone().with_retention(retention),
+            }
+        }
+    }
+    if !new.is_empty() {
+        let local = old.iter().filter(|uri| ["stdout", "file"].contains(&uri.scheme.as_str()));
+        storage["audit_events_uri"] = new.iter().chain(local).map(Uri::to_string).collect();
+    }
+    storage
+}
+
+/// Returns a finding unless one of the standby's stores, `named`, is the `replica`.
+fn address(part: Part, named: &[Store], replica: &Store, sources: &[Store]) -> Option<Finding> {
+    let best = |other: &Store| named.iter().map(|store| likeness(store, other)).max().unwrap_or(Likeness::Other);
+    let advice = "correct its `storage`, or run `driftless init` again";
+    // Another machine may mount the replica's folder where the source has its own.
+    let is_folder =
+        matches!(replica, Store::Sqlite(_)) || matches!(replica, Store::Objects(uri) if uri.scheme == "file");
+    match best(replica) {
+        Likeness::Same => None,
+        _ if !is_folder && sources.iter().any(|source| best(source) == Likeness::Same) => {
+            Some(Finding::error(format!("the standby would keep {part} in the source, not in the replica"), advice))
+        }
+        Likeness::Other => Some(Finding::error(
+            format!("the standby would not find {part} in the replica in {}", replica.name()),
+            advice,
+        )),
+        Likeness::Maybe => Some(Finding::warning(
+            format!("the standby has another host or folder for {part} than `dst`"),
+            format!("unless both lead to the replica, {advice}"),
+        )),
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Likeness {
+    Other,
+    /// Only hosts or folders differ, which can have several names.
+    Maybe,
+    Same,
+}
+
+fn likeness(one: &Store, other: &Store) -> Likeness {
+    let ((name, hosts), (other_name, other_hosts)) = (place(one), place(other));
+    if (one.name(), name) != (other.name(), other_name) {
+        Likeness::Other
+    } else if hosts.is_empty() || other_hosts.is_empty() || hosts.iter().any(|host| other_hosts.contains(host)) {
+        Likeness::Same
+    } else if matches!(one, Store::DynamoDb(_)) {
+        Likeness::Other
+    } else {
+        Likeness::Maybe
+    }
+}
+
+/// Returns the name of a store, and its hosts, folder or region.
+fn place(store: &Store) -> (String, Vec<String>) {
+    let text = |keys: &Keys, key| keys.str(key).unwrap_or_default().to_owned();
+    let host = |text: &str, port| {
+        text.trim_end_matches('/').rsplit(['/', '@']).next().unwrap_or_default().trim_end_matches(port).to_owned()
+    };
+    let folder = |path: &str| (String::new(), vec![path.trim_end_matches('/').to_owned()]);
+    match store {
+        Store::DynamoDb(keys) => (text(keys, "table_name"), keys.texts("region").unwrap_or_default()),
+        Store::Etcd(keys) => (
+            text(keys, "prefix").trim_start_matches('/').to_owned(),
+            keys.texts("peers").unwrap_or_default().iter().map(|peer| host(peer, ":2379")).collect(),
+        ),
+        Store::Postgres(keys) => {
+            let text = text(keys, "conn_string");
+            let keyword = |key| {
+                text.split_whitespace()
+                    .find_map(|pair| pair.strip_prefix(key))
+                    .unwrap_or_default()
+                    .trim_matches('\'')
+                    .to_owned()
+            };
+            match Uri::parse(&text) {
+                Ok(uri) => (decode(uri.path.trim_start_matches('/')), vec![host(&uri.host, ":5432")]),
+                Err(_) => (keyword("dbname="), vec![keyword("host=")]),
+            }
+        }
+        Store::Sqlite(keys) => folder(&text(keys, "path")),
+        Store::Objects(uri) if uri.scheme == "file" => folder(&decode(&uri.path)),
+        other => (other.address().1.into_iter().next().unwrap_or_default(), Vec::new()),
+    }
+}

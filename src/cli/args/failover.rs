@@ -1,0 +1,89 @@
+//! The options of the commands for a failover.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use driftless_core::yaml::units;
+
+use super::Target;
+
+/// Options of `promote`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Promote {
+    /// Which configuration.
+    #[command(flatten)]
+    pub target: Target,
+    /// Change nothing: say what would happen, and exit as the promotion would without a terminal
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Do not use the source, whatever it answers
+    #[arg(long)]
+    pub source_lost: bool,
+    /// Confirm that the auth servers of the source are stopped, without being asked
+    #[arg(long)]
+    pub servers_stopped: bool,
+    /// Promote although a check says that the standby's auth servers will not work as they should
+    #[arg(long)]
+    pub force: bool,
+    /// Stay until an auth server runs on the promoted backend; at most 15m, or this long
+    #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "15m", value_parser = duration)]
+    pub wait: Option<Duration>,
+    /// The role that the printed change freeze leaves unlocked
+    #[arg(long, value_name = "ROLE")]
+    pub operator_role: Option<String>,
+}
+
+fn duration(text: &str) -> Result<Duration, String> {
+    units::duration(text).ok_or_else(|| format!("it must be {}", units::DURATION))
+}
+
+/// Options of `failback`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Failback {
+    /// Which configuration.
+    #[command(flatten)]
+    pub target: Target,
+    /// Overwrite the old backend even if it holds another cluster now, or create it if it is gone
+    #[arg(long)]
+    pub replace_copy: bool,
+    /// Only print the IAM policies for both directions; connects to nothing
+    #[arg(long)]
+    pub print_iam: bool,
+}
+
+/// Options of `reverse`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Reverse {
+    /// Which configuration.
+    #[command(flatten)]
+    pub target: Target,
+    /// Write a new file, as private as the configuration; without it, print the result
+    #[arg(short, long, value_name = "FILE")]
+    pub output: Option<PathBuf>,
+}
+
+/// Options of `drill`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Drill {
+    /// Which configuration.
+    #[command(flatten)]
+    pub target: Target,
+    /// The `teleport` program to start; the one in PATH by default
+    #[arg(long, value_name = "FILE", default_value = "teleport", hide_default_value = true)]
+    pub teleport: PathBuf,
+    /// The license file of Teleport Enterprise
+    #[arg(long, value_name = "FILE")]
+    pub license: Option<PathBuf>,
+}
+
+/// Options of `gate`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Gate {
+    /// Which configuration.
+    #[command(flatten)]
+    pub target: Target,
+    /// Wait until an auth server may start
+    #[arg(long)]
+    pub wait: bool,
+}

@@ -1,0 +1,146 @@
+//! Formats what `promote` and `failback` report.
+
+use driftless_teleport::cluster::Contents;
+use driftless_teleport::freeze::shell_word;
+
+use crate::cli::print::number;
+use crate::{Confirmed, FailedBack, Receipt, Step};
+
+/// Formats what a promotion did, or would do.
+pub(super) fn text(receipt: &Receipt) -> String {
+    let Receipt { pipeline, seconds, source_used, .. } = receipt;
+    let what = match (&receipt.promoted_at, receipt.promoted) {
+        _ if receipt.objects.is_some() => return objects_text(receipt),
+        (Some(at), _) => format!("is the live backend since {at}. At that time:"),
+        (None, true) => format!(
+            "PROMOTED in {seconds:.1} s. The replica is the live backend now, and driftless writes nothing there."
+        ),
+        (None, false) if receipt.failback => {
+            "the replica is the file's `src`: a promotion moves the cluster BACK there".to_owned()
+        }
+        (None, false) => "not promoted yet".to_owned(),
+    };
+    let risk = match (receipt.data_at_risk_seconds, &receipt.last_change) {
+        _ if *source_used && receipt.promoted => "none".to_owned(),
+        _ if *source_used => "none, if nothing writes any more: the last changes are copied first".to_owned(),
+        (Some(seconds), Some(until)) => {
+            format!("changes of the last {seconds:.0} s may be missing; the replica is complete up to {until}")
+        }
+        _ => "unknown: no driftless process on this machine has followed the source".to_owned(),
+    };
+    let unused = if *source_used { "" } else { "; it is not used" };
+    let mut lines = vec![
+        format!("{pipeline}: {what}"),
+        format!("  source          {}{unused}", receipt.source.describe(receipt.source_detail.as_deref())),
+        format!("  data at risk    (RPO) {risk}"),
+    ];
+    lines.extend(contents_lines(&receipt.contents));
+    let servers = if receipt.promoted { "must be stopped" } else { "still running?" };
+    for (label, all) in [
+        (servers, &receipt.servers),
+        ("WARNING", &receipt.warnings),
+        ("PROBLEM", &receipt.standby_errors),
+        ("PROBLEM", &receipt.refusals),
+    ] {
+        lines.extend(all.iter().map(|text| format!("  {label:15} {text}")));
+    }
+    lines.join("\n") + "\n"
+}
+
+/// Formats the receipt of a pipeline that copies objects.
+fn objects_text(receipt: &Receipt) -> String {
+    let Receipt { pipeline, last_change, objects, .. } = receipt;
+    let what = match (objects.as_ref().and_then(|objects| objects.count), last_change) {
+        (Some(count), _) if receipt.warnings.is_empty() => {
+            format!("has all {} objects of the source", number(count))
+        }
+        (Some(count), _) => format!("has {} objects of the source", number(count)),
+        (None, Some(until)) => format!("has every object up to {until}; later ones may be missing"),
+        (None, None) => "may be incomplete: no driftless process on this machine has finished copying".to_owned(),
+    };
+    let source = receipt.source_detail.iter().map(|error| format!("  source          does not answer: {error}\n"));
+    let warnings = receipt.warnings.iter().map(|warning| format!("  WARNING         {warning}\n"));
+    format!("{pipeline}: the replica {what}\n{}", source.chain(warnings).collect::<String>())
+}
+
+/// Formats the cluster name, item counts and authorities of a store. Returns no lines if `contents` is empty, as for
+/// data that is not Teleport's.
+pub(super) fn contents_lines(contents: &Contents) -> Vec<String> {
+    if *contents == Contents::default() {
+        return Vec::new();
+    }
+    let classes: Vec<_> = contents.classes.iter().map(|(class, count)| format!("{} {class}", number(*count))).collect();
+    let mut lines = vec![
+        format!("  cluster         {}", if contents.cluster.is_empty() { "none" } else { &contents.cluster }),
+        match contents.items {
+            Some(items) => format!("  items           {}: {}", number(items), classes.join(", ")),
+            None => "  items           not counted, because that would take too long".to_owned(),
+        },
+    ];
+    let own = contents.own().filter(|one| ["host", "user"].contains(&one.kind.as_str()));
+    lines.extend(own.flat_map(|one| one.pins.iter().map(move |pin| format!("  authority       {} {pin}", one.kind))));
+    lines
+}
+
+pub(super) fn steps(steps: &[Step]) -> String {
+    let mut text = "\nNext:\n".to_owned();
+    for (number, Step { what, commands }) in (1..).zip(steps) {
+        text += &format!("{number:3}. {what}\n");
+        text.extend(commands.iter().map(|command| format!("       {command}\n")));
+    }
+    text
+}
+
+pub(super) fn confirmed(Confirmed { cluster, server, proxy, proxy_error }: &Confirmed) -> String {
+    let proxy = match (proxy, proxy_error) {
+        (None, _) => "No proxy was asked, because the cluster's public address is unknown.".to_owned(),
+        (Some(address), None) => format!("A proxy of this cluster answers at {address}."),
+        (Some(address), Some(why)) => {
+            format!("WARNING: users cannot reach it at {address} yet: {why}. Check the proxies and DNS.")
+        }
+    };
+    format!(
+        "\nCONFIRMED: auth server {server} runs {cluster} on the promoted backend, with the same authorities.\n{proxy}\n"
+    )
+}
+
+pub(super) fn failed_back(FailedBack { pipeline, from, to, lost, .. }: &FailedBack) -> String {
+    /// LIMIT: how many names are shown in a line. Locks are always shown.
+    const SHOWN: usize = 20;
+    let some = |names: &[String]| match names.split_at_checked(SHOWN) {
+        Some((first, rest @ [_, ..])) => format!("{}, and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    };
+    let mut text = format!("{pipeline}: {to} is now the replica of {from}\n");
+    text.extend(
+        lost.only_old
+            .iter()
+            .zip(&lost.resources)
+            .filter(|(_, one)| one["kind"] == "lock")
+            .map(|(name, lock)| format!("  LOST LOCK       {name} on {}\n", lock["spec"]["target"])),
+    );
+    if let Some(file) = &lost.file {
+        text += &format!("  only there      {}\n", some(&lost.only_old));
+        text += &format!(
+            "                  lost, or deleted since; review, then: tctl create {}\n",
+            shell_word(&file.display().to_string())
+        );
+    }
+    if !lost.differed.is_empty() {
+        text += &format!("  differed        {}; the old versions are in replaced.jsonl\n", some(&lost.differed));
+    }
+    let unsaved: Vec<_> = lost.unsaved.iter().map(|(class, count)| format!("{count} {class}")).collect();
+    if !unsaved.is_empty() {
+        text += &format!("  also replaced   {}; replaced.jsonl has their keys\n", unsaved.join(", "));
+    }
+    text
+}
+
+pub(super) fn after_failback(is_reversed: bool) -> &'static str {
+    if !is_reversed {
+        return "\nStart `driftless run` again (systemctl restart driftless), and all is as before the failover.\n";
+    }
+    "\nTo go back now, stop the live auth servers, and run `driftless promote --wait` with the same file.\n\
+     To go back later, start `driftless run` again (systemctl restart driftless).\n\
+     WARNING: this machine is now in the live region, and is lost with it. To stay long, run driftless in the other one.\n"
+}

@@ -1,0 +1,73 @@
+//! What `run` and `drill` tell each other through a pipeline's folder: the authorities that the pipeline first saw, and
+//! the time of the last drill that passed.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Instant;
+
+use driftless_core::convert::Bodies;
+use driftless_core::model::{Micros, Slice};
+use driftless_core::store::Store;
+use driftless_core::telemetry::names;
+use driftless_core::timing::wall_clock;
+use driftless_engine::status::{Phase, StatusHandle};
+use driftless_teleport::cluster;
+use driftless_teleport::cluster::Contents;
+use metrics::gauge;
+
+use crate::ops::local::Local;
+use crate::ops::route::Route;
+
+/// The file with the authorities' pins, as JSON. Pins are public.
+pub(super) const PINS: &str = "pins";
+/// The file with the time of the last drill that passed, in microseconds.
+pub(super) const DRILLED: &str = "drilled";
+
+pub(super) fn known(local: &Local) -> Option<Contents> {
+    serde_json::from_str(&local.read(PINS)?).ok()
+}
+
+pub(super) fn save(local: &Local, contents: &Contents) {
+    local.write(PINS, &serde_json::json!(contents).to_string());
+}
+
+/// Call this when the replica may become another cluster on purpose.
+pub(super) fn forget(local: &Local) {
+    drop(std::fs::remove_file(local.file(PINS)));
+}
+
+/// Saves the pins of the replica in `store`, unless some are known or it holds no cluster yet.
+pub(super) async fn note(local: &Local, store: &dyn Store, bodies: &dyn Bodies) {
+    if known(local).is_none()
+        && let Ok(contents) = cluster::read_authorities(store, bodies).await
+        && contents.refusals().is_empty()
+    {
+        save(local, &contents);
+    }
+}
+
+/// Notes the pins of a cluster as soon as its replica is complete, and keeps the metric of its drills up to date.
+pub(super) fn watch(route: &Route, status: StatusHandle) -> impl Future<Output = Infallible> + use<> {
+    let is_first = route.pipeline.src.slice().is_none_or(|slice| slice.index == 0);
+    let can_be_drilled =
+        route.is_cluster() && is_first && route.sink.control.is_some() && route.pipeline.rules.profile.is_none();
+    let (local, store, codec, periods) =
+        (route.local.clone(), Arc::clone(&route.whole_sink), Arc::clone(&route.codecs[1]), route.timing.periods);
+    let name = Slice::pipeline(&route.pipeline.name).to_owned();
+    async move {
+        if !can_be_drilled {
+            return std::future::pending().await;
+        }
+        let mut next = Instant::now();
+        loop {
+            let drilled = local.read(DRILLED).and_then(|at| at.parse::<Micros>().ok());
+            gauge!(names::DRILL_AGE, "pipeline" => name.clone())
+                .set(drilled.map_or(f64::NAN, |at| wall_clock().saturating_sub(at) as f64 / 1e6));
+            if Instant::now() >= next && status.update(|status| status.consistent || status.phase == Phase::Passive) {
+                note(&local, &*store, &*codec).await;
+                next = Instant::now() + periods.tables;
+            }
+            tokio::time::sleep(periods.tick).await;
+        }
+    }
+}

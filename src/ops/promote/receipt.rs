@@ -1,0 +1,136 @@
+//! What a promotion reports.
+
+use std::collections::BTreeMap;
+
+use driftless_core::model::{Micros, PromotedRole, Promotion, Slice, time};
+use driftless_core::timing::wall_clock;
+use driftless_teleport::cluster::Contents;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::config::Pipeline;
+
+/// What `promote` has found at the source. Only a healthy source is used.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Source {
+    /// It answers, nothing writes to it, and it shows no sign of harm.
+    #[default]
+    Healthy,
+    /// Something still writes to it.
+    Written,
+    /// It does not answer, or refuses driftless.
+    Silent,
+    /// It holds nothing.
+    Empty,
+    /// It holds another cluster, or is another database than the one that was copied.
+    OtherCluster,
+    /// It has lost authorities, or fails its own integrity check.
+    Damaged,
+    /// It has gone back in time.
+    RolledBack,
+}
+
+impl Source {
+    /// Returns the rest of a sentence that begins with "the source".
+    pub(crate) fn describe(self, detail: Option<&str>) -> String {
+        let state = match self {
+            Self::Healthy => "is healthy",
+            Self::Written => "is still being written",
+            Self::Silent => "does not answer",
+            Self::Empty => "is empty",
+            Self::OtherCluster => "is not the one that was copied",
+            Self::Damaged => "is damaged",
+            Self::RolledBack => "was rolled back",
+        };
+        detail.map_or_else(|| state.to_owned(), |detail| format!("{state}: {detail}"))
+    }
+}
+
+/// What a promotion did, or would do. Field names are stable: scripts read them.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Receipt {
+    /// Pipeline name.
+    pub pipeline: String,
+    /// Whether the destination is the live store now.
+    pub promoted: bool,
+    /// When the destination became the live store. Set only if an earlier `promote` did that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub promoted_at: Option<String>,
+    /// Whether the destination is the file's `src`, because a failback has turned the pipeline.
+    pub failback: bool,
+    /// The state of the source.
+    pub source: Source,
+    /// The evidence for that state: the error, the sign of harm, or what was written.
+    pub source_detail: Option<String>,
+    /// Whether the replica gets the source's last changes, and is compared with it.
+    pub source_used: bool,
+    /// How many seconds of the newest changes the copy may lack; null if that is unknown.
+    pub data_at_risk_seconds: Option<f64>,
+    /// The copy has every change of the source up to this time; null if that is unknown.
+    pub last_change: Option<String>,
+    /// What the copy holds.
+    #[serde(flatten)]
+    pub contents: Contents,
+    /// What the copy holds, if the pipeline copies objects.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub objects: Option<Objects>,
+    /// The keys of `storage:` that auth servers must change to use the replica, or null. Contains no password.
+    pub storage: Value,
+    /// What would stop the standby's auth servers, or make them harm the cluster.
+    pub standby_errors: Vec<String>,
+    /// The heartbeats of auth servers in the replica at its promotion, each with its expiry in microseconds.
+    pub heartbeats: BTreeMap<String, Micros>,
+    /// Why the copy cannot be promoted, in one sentence each.
+    pub refusals: Vec<String>,
+    /// Auth servers of the source whose last heartbeat is still valid.
+    pub servers: Vec<String>,
+    /// What the operator should know, in one sentence each.
+    pub warnings: Vec<String>,
+    /// Duration in seconds, without the time that the operator took to answer.
+    pub seconds: f64,
+}
+
+impl Receipt {
+    pub(super) fn new(pipeline: &Pipeline) -> Self {
+        Self { pipeline: Slice::pipeline(&pipeline.name).to_owned(), failback: pipeline.is_reversed, ..Self::default() }
+    }
+
+    /// Returns the receipt of the promotion that wrote `promotion`, with the name and the direction of `self`.
+    pub(super) fn promoted_earlier(&self, promotion: &Promotion) -> Self {
+        let known = match &promotion.role {
+            PromotedRole::Live { receipt, .. } => Self::deserialize(receipt).unwrap_or_default(),
+            PromotedRole::Replica => Self::default(),
+        };
+        Self {
+            pipeline: self.pipeline.clone(),
+            failback: self.failback,
+            promoted: true,
+            promoted_at: Some(format!("{:.0}", promotion.at)),
+            ..known
+        }
+    }
+
+    /// Adds a warning, unless another partition has added it.
+    pub(super) fn warn(&mut self, warning: impl Into<String>) {
+        let warning = warning.into();
+        if !self.warnings.contains(&warning) {
+            self.warnings.push(warning);
+        }
+    }
+
+    /// Says up to which time the replica has every change.
+    pub(super) fn set_complete(&mut self, complete: Option<Micros>) {
+        let age = |complete: Micros| if self.source_used { 0.0 } else { (wall_clock() - complete).max(0) as f64 / 1e6 };
+        (self.data_at_risk_seconds, self.last_change) = (complete.map(age), complete.map(time));
+    }
+}
+
+/// The objects in a copy.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Objects {
+    /// The URI of the copy.
+    pub uri: String,
+    /// Number of the source's objects that the copy has, if `promote` has listed all of them; null otherwise.
+    pub count: Option<u64>,
+}

@@ -1,0 +1,121 @@
+//! Finds out which state a source is in: healthy, silent, still written, or no longer the cluster. Only reads.
+
+use std::time::Duration;
+
+use driftless_core::error::{Fault, Result};
+use driftless_core::model::{Micros, time};
+use driftless_core::pages::any_row;
+use driftless_core::timing::wall_clock;
+use driftless_engine::admit::{Fact, Permissions, admit};
+use driftless_engine::preflight;
+use futures_util::future::try_join_all;
+
+use super::Source;
+use super::sample::{self, Activity};
+use crate::config::{Config, Pipeline};
+use crate::ops::route::Route;
+use crate::ops::{status, work};
+
+/// LIMIT: microseconds without news after which a topic's capture counts as gone. It sends some every three seconds.
+const CAPTURE_SILENCE: Micros = 10_000_000;
+
+/// The state of a source, with the evidence.
+#[derive(Default)]
+pub(super) struct Probed {
+    pub state: Source,
+    pub detail: Option<String>,
+    /// Its auth servers whose last heartbeat is still valid.
+    pub servers: Vec<String>,
+    /// Whether it is a topic that answers and can be trusted, whatever became of the cluster behind it.
+    pub has_topic: bool,
+}
+
+impl Probed {
+    fn set(&mut self, state: Source, detail: impl Into<Option<String>>) {
+        (self.state, self.detail) = (state, detail.into());
+    }
+}
+
+/// Returns the worst state among the sources of `slices`. If the operator has declared the source lost, the answer is
+/// only news, and may take no longer than a silent source does.
+pub(super) async fn probe(config: &Config, slices: &[Pipeline], source_lost: bool) -> Result<Probed> {
+    let limit = if source_lost { config.timing.limits.answer } else { config.timing.limits.progress };
+    let one = |pipeline| async move { Result::Ok(ask(config, &Route::open(config, pipeline)?, limit, true).await) };
+    let all = try_join_all(slices.iter().map(one)).await?;
+    let has_topic = all.iter().all(|one| one.has_topic);
+    Ok(Probed { has_topic, ..all.into_iter().max_by_key(|one| one.state).unwrap_or_default() })
+}
+
+/// Fails if a source that was healthy can no longer be trusted.
+pub(super) async fn refuse_changed(config: &Config, pipeline: &Pipeline) -> Result<()> {
+    let found = ask(config, &Route::open(config, pipeline)?, config.timing.limits.progress, false).await;
+    admit(
+        &format!("promote {}", pipeline.name),
+        objection(found.state, found.detail.as_deref()),
+        Permissions::default(),
+    )
+}
+
+/// Returns what speaks against a promotion that uses a source in this state.
+pub(super) fn objection(state: Source, detail: Option<&str>) -> Option<Fact> {
+    match state {
+        Source::Healthy => None,
+        Source::Written => Some(Fact::SourceWritten(detail.unwrap_or_default().to_owned())),
+        _ => Some(Fact::SourceUnusable(state.describe(detail))),
+    }
+}
+
+async fn ask(config: &Config, route: &Route, limit: Duration, watches: bool) -> Probed {
+    let mut found = Probed::default();
+    found.set(Source::Silent, format!("no answer within {} s", limit.as_secs_f64()));
+    if let Ok(Err(error)) = tokio::time::timeout(limit, Box::pin(examine(config, route, watches, &mut found))).await {
+        found.set(if error.fault() == Fault::Corrupt { Source::Damaged } else { Source::Silent }, error.to_string());
+    }
+    found
+}
+
+/// Keeps `found` at what is known so far, because time may run out at any step.
+async fn examine(config: &Config, route: &Route, watches: bool, found: &mut Probed) -> Result<()> {
+    let begun = wall_clock();
+    status::head(route).await?;
+    if let Some(fact) =
+        preflight::distrust(&work::observer(route, config), status::inspect(route).await?.as_ref()).await?
+    {
+        match fact {
+            Fact::DamagedSource(why) => found.set(Source::Damaged, why),
+            Fact::RolledBack(sign) => found.set(Source::RolledBack, sign),
+            Fact::ClusterGone if any_row(&*route.source.store, |_| Ok(true)).await? => {
+                found.set(Source::Damaged, "it has lost the cluster's name".to_owned())
+            }
+            Fact::ClusterGone | Fact::EmptySource => found.set(Source::Empty, None),
+            _ => found.set(Source::OtherCluster, route.is_cluster().then(|| "it holds another cluster".to_owned())),
+        }
+        return Ok(());
+    }
+    if let Some(topic) = &route.source.topic {
+        found.has_topic = true;
+        while topic.complete() < Some(begun) {
+            let since = topic.complete().map(|at| format!(" since {}", time(at))).unwrap_or_default();
+            found.set(Source::Silent, format!("its topic answers, but has had no news from the capture{since}"));
+            if topic.complete().is_none_or(|at| wall_clock() - at > CAPTURE_SILENCE) {
+                return Ok(());
+            }
+            tokio::time::sleep(route.timing.periods.tick).await;
+            status::head(route).await?;
+        }
+    }
+    if let Some(guard) = route.guard() {
+        found.servers = guard.source_servers().await?;
+    }
+    found.set(Source::Healthy, None);
+    // The state of a cluster shows the same writers, and is far smaller than its audit log.
+    if watches && !route.pipeline.is_audit() {
+        found.detail = Some("it was too slow to be watched for writes".to_owned());
+        match sample::watch(route).await? {
+            Activity::Changed(what) => found.set(Source::Written, what),
+            Activity::Quiet => found.detail = None,
+            Activity::QuietSample(rows) => found.detail = Some(format!("no write was seen in a sample of {rows} rows")),
+        }
+    }
+    Ok(())
+}

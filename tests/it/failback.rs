@@ -1,0 +1,135 @@
+//! `failback`: one file serves both directions, on every machine.
+
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::{PgDb, assert_same, now_us};
+use driftless_testkit::until::PATIENCE;
+use driftless_testkit::{boto, etcd, pg};
+use serde_json::json;
+
+use crate::promote::{assert_says, cluster_items, heartbeat, item};
+use crate::prove::sides::Side;
+use crate::standby::cloned;
+
+fn resource(kind: &str, name: &str) -> String {
+    json!({"kind": kind, "version": "v2", "metadata": {"name": name}, "spec": {"target": {"user": "mallory"}}})
+        .to_string()
+}
+
+/// Moves a cluster from `old` to `new`, back, and restores the first direction.
+fn round_trip(name: &str, old: &Side, new: &Side) {
+    let site = Site::new(name, "");
+    let tapes = |side: &str| site.folder().join(side);
+    let objects = |side| format!("{{type: objects, layout: recordings, uri: 'file://{}'}}", tapes(side).display());
+    let yaml = format!(
+        "pipelines:\n- {{name: {name}, src: {}, dst: {}}}\n- {{name: tapes, src: {}, dst: {}}}",
+        old.yaml(),
+        new.yaml(),
+        objects("a"),
+        objects("b")
+    );
+    site.configure(&yaml);
+    std::fs::create_dir(tapes("a")).unwrap();
+    let follows = |site: &Site, from: &Side, to: &Side, key: &str| {
+        let running = site.start("run", &["--takeover"]);
+        site.until_caught_up(PATIENCE);
+        from.set(key, "planted");
+        site.wait(key, PATIENCE, || !to.keys(key).is_empty());
+        assert!(running.stop(PATIENCE).success(), "{}", site.log());
+    };
+    follows(&site, old, new, "/first");
+    assert_says(&site.run("failback", &[]), 2, &["still a replica"]);
+    site.done("promote", &["--source-lost"]);
+    new.turns_source();
+    old.set("/access_list/lost", &resource("access_list", "lost"));
+    old.set("/locks/lost", &resource("lock", "lost"));
+    old.set("/tokens/planted-token", &resource("token", "planted-token"));
+    std::fs::write(tapes("a/last.tar"), "last").unwrap();
+    std::fs::write(tapes("b/new.tar"), "new").unwrap();
+
+    site.spawn_until(site.command("failback", &[]), "failback-turned", 1).kill();
+    let done = site.done("failback", &[]);
+    assert_eq!(json!([done["only_old"], done["unsaved"]]), json!([["lock/lost", "access_list/lost"], {"tokens": 1}]));
+    assert!(!std::fs::read_to_string(done["file"].as_str().unwrap()).unwrap().contains("planted"));
+    assert!(tapes("b/last.tar").exists() && tapes("a/new.tar").exists(), "{}", site.log());
+    assert_eq!((old.keys("/"), site.run("gate", &[]).code), (new.keys("/"), Some(0)));
+    // A machine that has never seen the pipeline learns its direction from the backends.
+    let other = Site::new(&format!("{name}-other"), &yaml);
+    follows(&other, new, old, "/second");
+
+    new.set("/third", "planted");
+    assert_says(&other.run("promote", &["--json"]), 0, &[r#""failback":true"#]);
+    assert_eq!((old.keys("/"), site.run("gate", &[]).code), (new.keys("/"), Some(1)));
+    assert_says(&site.run("promote", &[]), 0, &["is the live backend since"]);
+    assert_eq!(site.done("failback", &[])["reversed"], false);
+    follows(&other, old, new, "/fourth");
+    assert!(!site.log().contains("planted"), "{}", site.log());
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn from_sqlite_to_etcd_and_back() {
+    let folder = tempfile::tempdir().unwrap();
+    round_trip(
+        "failback-a",
+        &Side::sqlite(folder.path(), Some(&cluster_items())),
+        &Side::etcd(etcd::sink(), "failback"),
+    );
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn from_postgresql_to_dynamodb_and_back() {
+    round_trip(
+        "failback-b",
+        &Side::pg(pg::primary(), "failback", Some(&cluster_items())),
+        &Side::dynamo(boto::simulated(&json!({})), "failback", None),
+    );
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn raw_tables_fail_back() {
+    let (old, new) = (PgDb::empty(pg::primary(), "failback_old"), PgDb::empty(pg::primary(), "failback_new"));
+    old.run("create table t (id int primary key); insert into t values (1)");
+    let side = |db: &PgDb, more| format!("{{type: postgresql, conn_string: {:?}, layout: raw{more}}}", db.url());
+    let site = Site::new(
+        "failback-raw",
+        &format!("name: failback-raw\nsrc: {}\ndst: {}\n", side(&old, ", tables: [public.t]"), side(&new, "")),
+    );
+    site.done("clone", &[]);
+    site.done("promote", &[]);
+    site.done("failback", &[]);
+    new.run("insert into t values (2)");
+    site.done("promote", &[]);
+    assert_eq!(old.run("select sum(id) from t"), "3");
+}
+
+#[test]
+fn a_refused_failback_turns_nothing_and_the_second_region_may_be_lost_too() {
+    let (site, old, new) = cloned("failback-refused", &[], "");
+    let output = site.folder().join("third.yaml");
+    let reverse = || site.run("reverse", &["-o", output.to_str().unwrap()]).code;
+    assert_eq!((reverse(), output.exists()), (Some(2), false));
+    site.done("promote", &["--source-lost"]);
+    assert_eq!((reverse(), reverse(), output.exists()), (Some(0), Some(2), true));
+    let refused = |code, why| {
+        assert_says(&site.run("failback", &[]), code, &[why]);
+        assert_eq!(site.status()["state"], "promoted");
+    };
+    old.put(&heartbeat("auth-a"));
+    refused(2, "two clusters are running: stop h (auth-a)");
+    old.delete("/authservers/auth-a");
+    old.put(&item(
+        "/cluster_configuration/name",
+        &json!({"spec": {"cluster_name": "example.com", "cluster_id": "new"}}),
+    ));
+    refused(2, "the old backend holds another cluster");
+    std::fs::remove_dir_all(&old.folder).unwrap();
+    refused(1, "try again when it is back");
+    site.done("failback", &["--replace-copy"]);
+    assert_same(&new.dump(now_us()), &old.dump(now_us()));
+
+    [&new.folder, &site.folder().join("state")].into_iter().for_each(|lost| std::fs::remove_dir_all(lost).unwrap());
+    site.timing("owner_watch=100ms");
+    assert_eq!(site.done("promote", &["--source-lost"])["failback"], true);
+}

@@ -1,0 +1,230 @@
+//! What driftless tells the operator about the standby: on a quiet day, and after `promote`.
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use driftless_testkit::audit::{Kind, Log};
+use driftless_testkit::boto::DynamoDb;
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::{Item, PgDb, SqliteDb};
+use driftless_testkit::until::PATIENCE;
+use driftless_testkit::{boto, pg};
+use serde_json::{Value, json};
+
+use crate::promote::{assert_says, cluster_items, heartbeat, item};
+
+/// A cluster in SQLite with `more` items, and its replica. `keys` are added to the configuration.
+pub fn cloned(name: &str, more: &[Item], keys: &str) -> (Site, SqliteDb, SqliteDb) {
+    let site = Site::new(name, "");
+    let (source, sink) =
+        (SqliteDb::create(site.folder().join("src"), &cluster_items()), SqliteDb::at(site.folder().join("dst")));
+    more.iter().for_each(|one| source.put(one));
+    site.configure(&format!("name: {name}\nsrc: {}\ndst: {}\n{keys}", source.yaml(), sink.yaml()));
+    site.done("clone", &[]);
+    (site, source, sink)
+}
+
+const STANDBY: &str = "standby: { config: standby.yaml }\n";
+
+/// Writes the standby's teleport.yaml, with more keys in `storage` and `auth_service`.
+fn configure(site: &Site, storage: &str, service: &str) {
+    let text = format!(
+        "teleport: {{storage: {{type: sqlite, path: {:?}, {storage}}}}}\nauth_service: {{{service}}}\n",
+        site.folder().join("dst")
+    );
+    std::fs::write(site.folder().join("standby.yaml"), text).unwrap();
+}
+
+fn from_file(key: &str, spec: &Value) -> Item {
+    item(key, &json!({"metadata": {"labels": {"teleport.dev/origin": "config-file"}}, "spec": spec}))
+}
+
+fn host_authority(key: &str, rotation: &Value) -> Item {
+    let pair = json!({"key": BASE64_STANDARD.encode(key), "key_type": u8::from(key.contains(':'))});
+    item("/authorities/host/example.com", &json!({"spec": {"active_keys": {"tls": [pair]}, "rotation": rotation}}))
+}
+
+#[track_caller]
+fn assert_unfit(site: &Site, texts: &[&str]) {
+    assert_says(&site.run("check", &[]), 1, texts);
+    assert_says(&site.run("promote", &["--dry-run"]), 2, texts);
+}
+
+#[test]
+fn a_standby_that_would_reset_settings_or_shorten_retention_is_found() {
+    let settings = [
+        from_file(
+            "/authentication/preference/general",
+            &json!({"type": "local", "second_factor": "webauthn", "webauthn": {"rp_id": "example.com"}, "require_session_mfa": true}),
+        ),
+        from_file("/cluster_configuration/session_recording", &json!({"mode": "node-sync"})),
+        from_file("/cluster_configuration/static_tokens", &json!({"static_tokens": [{"token": "planted-token"}]})),
+        from_file(
+            "/cluster_configuration/audit",
+            &json!({"audit_events_uri": "postgresql://u:planted-password@a/audit#retention_period=61320h"}),
+        ),
+    ];
+    let (site, ..) = cloned("unfit", &settings, STANDBY);
+    assert_says(&site.run("check", &[]), 0, &["the standby is not checked"]);
+    configure(&site, "audit_events_uri: 'postgresql://b/audit'", "cluster_name: other");
+    assert_unfit(
+        &site,
+        &[
+            "second_factor` from webauthn",
+            "require_session_mfa",
+            "session_recording",
+            "lacks 1",
+            "after 8760h",
+            "cluster other",
+        ],
+    );
+    let service = "authentication: {second_factor: webauthn, webauthn: {rp_id: example.com}, require_session_mfa: yes}, \
+        session_recording: node-sync, tokens: ['node:planted-token']";
+    configure(&site, "audit_events_uri: 'dynamodb://events', retention_period: 7y", service);
+    assert_says(&site.run("check", &[]), 0, &["nothing wrong"]);
+    std::fs::write(site.folder().join("standby.yaml"), "teleport: {storage: {type: dynamodb, table_name: t}}").unwrap();
+    assert_says(&site.run("promote", &[]), 2, &["would not find the cluster state", "--force"]);
+    site.done("promote", &["--force"]);
+    assert!(!site.log().contains("planted"), "{}", site.log());
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn keys_that_the_standby_cannot_use_are_found() {
+    let (west, hsm) = ("ca_key_params: {aws_kms: {region: us-west-2}}", "ca_key_params: {pkcs11: {slot_number: 0}}");
+    let kms = |id| format!("awskms:arn:aws:kms:us-east-1:1:key/{id}");
+    let pkcs11 = |id| format!("pkcs11:{}", json!({"host_id": id}));
+    let (site, ..) = cloned("keys", &[host_authority(&pkcs11("a"), &json!(null))], "");
+    assert_unfit(&site, &["cannot sign with these authorities: host"]);
+    for (key, service, why) in [
+        (kms("1"), west, Some("only in us-east-1")),
+        (kms("mrk-1"), "", Some("aws_kms")),
+        (kms("mrk-1"), west, None),
+        (pkcs11("a"), hsm, Some("`host_uuid` a")),
+        (pkcs11("b"), hsm, None),
+    ] {
+        let (site, ..) =
+            cloned("keys", &[host_authority(&key, &json!(null))], "standby: { config: standby.yaml, host_ids: [b] }\n");
+        configure(&site, "", service);
+        match why {
+            Some(why) => assert_unfit(&site, &[why]),
+            None => assert_says(&site.run("promote", &[]), 0, &["may be unable to sign"]),
+        }
+    }
+}
+
+#[test]
+fn a_version_that_is_too_far_away_is_found() {
+    let version = item("/backend_info/backend-info", &json!({"spec": {"teleport_version": "19.0.1"}}));
+    assert_unfit(&cloned("version", &[version], "standby: { version: 17 }\n").0, &["has Teleport 17, which refuses"]);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_role_without_rights_and_a_small_table_are_found() {
+    let (site, source, _) = cloned("rights", &[], "");
+    let sink = PgDb::empty(pg::secondary(), "rights");
+    site.configure(&format!("src: {}\ndst: {}\n{STANDBY}", source.yaml(), sink.yaml_by(sink.server.port)));
+    site.done("clone", &[]);
+    let url = format!("postgresql://standby_auth@127.0.0.1:{}/{}", sink.server.port, sink.name);
+    std::fs::write(
+        site.folder().join("standby.yaml"),
+        format!("teleport: {{storage: {{type: postgresql, conn_string: '{url}'}}}}"),
+    )
+    .unwrap();
+    assert_unfit(&site, &["of the auth servers does not exist"]);
+    sink.run("create role standby_auth login");
+    assert_unfit(&site, &["may not use table kv", "may not follow changes"]);
+    sink.run("grant postgres to standby_auth; alter role standby_auth replication");
+    site.done("promote", &["--dry-run"]);
+
+    let table = DynamoDb::absent_at(boto::simulated(&json!({})), "small")
+        .yaml()
+        .replace(" }", ", billing_mode: provisioned, read_capacity_units: 10, write_capacity_units: 500 }");
+    site.configure(&format!("src: {}\ndst: {table}\n", source.yaml()));
+    site.done("clone", &[]);
+    assert_says(&site.run("promote", &["--dry-run"]), 0, &["at its minimum capacity, 10 read"]);
+}
+
+#[test]
+fn the_receipt_has_the_steps_for_a_rotation_and_a_change_freeze() {
+    let role = |name: &str, resource, verb| {
+        item(
+            &format!("/roles/{name}/params"),
+            &json!({"metadata": {"name": name}, "spec": {"allow": {"rules": [{"resources": [resource], "verbs": [verb]}]}}}),
+        )
+    };
+    let more = [
+        host_authority("key", &json!({"phase": "update_clients"})),
+        role("editor", "*", "*"),
+        role("on-call", "lock", "delete"),
+        role("a$(b)", "user", "update"),
+        role("auditor", "*", "list"),
+        role("access", "assistant", "create"),
+    ];
+    let (site, ..) = cloned("steps", &more, "");
+    assert_says(&site.run("check", &[]), 0, &["host authority is in phase update_clients"]);
+    let done = site.run("promote", &["--source-lost", "--operator-role", "on-call"]);
+    assert_says(&done, 0, &["--phase=rollback", "old auth servers and proxies", "Role on-call stays", "tctl rm"]);
+    let locked: Vec<_> = done.stdout.split_whitespace().filter_map(|word| word.strip_prefix("--role=")).collect();
+    assert_eq!(locked, ["'a$(b)'", "editor"]);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn without_a_standby_file_the_printed_keys_keep_the_audit_settings() {
+    let uris =
+        json!({"audit_events_uri": ["postgresql://u:planted-password@a/audit#retention_period=61320h", "stdout://"]});
+    let (site, source, sink) = cloned("keys", &[from_file("/cluster_configuration/audit", &uris)], "");
+    let (old, new) = (Log::create(Kind::Postgresql), Log::absent(Kind::Postgresql));
+    site.configure(&format!(
+        "pipelines:\n- {{name: keys, src: {}, dst: {}}}\n- {{name: keys-audit, src: {}, dst: {}}}",
+        source.yaml(),
+        sink.yaml(),
+        old.yaml(),
+        new.yaml()
+    ));
+    site.done("clone", &[]);
+    assert_says(
+        &site.run("promote", &["--source-lost"]),
+        0,
+        &["keep all others", r#"#retention_period=61320h","stdout://"]"#],
+    );
+    assert!(!site.log().contains("planted"));
+}
+
+#[test]
+fn promote_runs_its_hook_and_waits_for_an_auth_server_with_the_same_authorities() {
+    let proxy = item("/proxies/p", &json!({"spec": {"public_addrs": ["127.0.0.1:1"]}}));
+    let (site, _, sink) =
+        cloned("waits", &[heartbeat("auth-a"), proxy], "on_promote: 'cat >receipt; echo noise; test ! -e fail'\n");
+    site.timing("facts=1ms");
+    // The heartbeat that was replicated proves nothing.
+    assert_says(
+        &site.run("promote", &["--source-lost", "--wait=300ms"]),
+        1,
+        &["PROMOTED", "wrong address", "missing permissions"],
+    );
+    let receipt: Value = serde_json::from_slice(&std::fs::read(site.folder().join("receipt")).unwrap()).unwrap();
+    assert_eq!(json!([receipt["cluster"], receipt["live"]]), json!(["example.com", "dst"]));
+    sink.put(&heartbeat("auth-b"));
+    let confirmed = site.done("promote", &["--wait"]);
+    assert!(confirmed["server"] == "h (auth-b)" && confirmed["proxy_error"].is_string(), "{confirmed}");
+    std::fs::write(site.folder().join("fail"), "").unwrap();
+    assert_says(&site.run("promote", &[]), 1, &["cannot run `on_promote`", "the promotion stands"]);
+    sink.put(&cluster_items()[0]);
+    assert_says(&site.run("promote", &["--wait"]), 1, &["other authorities than the promoted ones (host)"]);
+}
+
+#[test]
+fn times_of_teleport_19_are_read_and_the_old_form_is_written() {
+    let (site, source, sink) = cloned("v19", &[], "");
+    source.put(&heartbeat("auth-a"));
+    source.run(
+        "update kv set expires = '2096-04-01 14:10:30.12 +0200 CEST m=+1.5' where expires is not null;
+        update events set created = replace(created, '+00:00', ' +0000 UTC')",
+    );
+    site.done("check", &[]);
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    assert_eq!(sink.query("select expires from kv where expires is not null"), "2096-04-01 12:10:30.12+00:00");
+}
