@@ -17,7 +17,7 @@ DEMO := --locked --package driftless --no-default-features --features sqlite
 # How many seeds `make sim` runs.
 SEEDS ?= 1000
 
-.PHONY: help demo test test-long servers servers-long lint fmt tidy drill dist monitoring chart sim mutants bench bench-peers prove
+.PHONY: help demo test test-long servers servers-long lint fmt tidy drill dist monitoring chart sim mutants bench bench-peers prove prove-teleport
 
 help: ## lists the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 24
@@ -76,3 +76,6 @@ bench-peers: servers-long ## driftless beside native replication and pg_recvlogi
 
 prove: servers-long ## every claim at full size (PROVE="3.4 3.5" runs only these)
 	@scripts/prove.sh $(PROVE)
+
+prove-teleport: servers ## failover and failback of a real cluster (TELEPORT=/usr/local/bin/teleport TELEPORT_CHART=DIR)
+	@scripts/prove.sh 7.3

@@ -76,6 +76,7 @@ prove 6.7 dynamodb-resync tests dynamodb::stream::a_resync_of_many
 prove 6.8 dynamodb-new-shard tests tail::data_prepper_7041 dynamodb
 prove 7.1 failover tests prove::failover::
 prove 7.2 silent-source tests gone::promote_takes_under_ten_seconds
+prove 7.3 teleport tests/teleport/run.sh
 prove 8.1 page page
 prove 8.2 package package
 prove 9.1 cluster tests prove::cluster::

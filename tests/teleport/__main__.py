@@ -1,0 +1,10 @@
+"""Proofs with a real Teleport; run.sh starts them."""
+
+import unittest
+
+import sandbox
+from chart import Chart
+from failover import DynamoDb, Kafka, Rotation, Sqlite
+
+sandbox.isolate()
+unittest.main(defaultTest=[proof.__name__ for proof in (Sqlite, DynamoDb, Rotation, Kafka, Chart)], verbosity=2)

@@ -1,0 +1,395 @@
+"""A cluster loses its region, fails over and fails back. The operator edits no file, and every command is counted."""
+
+import json
+import os
+import re
+import signal
+import time
+
+import aws
+import cluster
+from cluster import Machine, lock, role, tsh, user
+from sandbox import CLUSTER, REGIONS, ROOT, Sandbox, driftless, figure, fixture, given, shell, until
+
+MAX_COMMANDS, MAX_SECONDS = 3, 20
+RETENTION_HOURS = 61320
+STORAGE = f"""\
+  storage:
+    type: dynamodb
+    region: {REGIONS[0]}
+    table_name: teleport
+    audit_events_uri: ["dynamodb://events", "stdout://"]
+    audit_sessions_uri: s3://sessions/records
+    retention_period: {RETENTION_HOURS}h
+    continuous_backups: true
+    auto_scaling: true
+    read_min_capacity: 20
+    read_max_capacity: 200
+    read_target_value: 50.0
+    write_min_capacity: 30
+    write_max_capacity: 300
+    write_target_value: 60.0"""
+BROKER = """\
+controller.quorum.voters=1@127.0.0.1:9093
+listeners=PLAINTEXT://127.0.0.1:9092,CONTROLLER://127.0.0.1:9093
+log.dirs=kafka
+"""
+
+# Findings of `check` that are true here: a new table has its minimum capacity, and the capture runs elsewhere.
+EXPECTED = r"note |warning .* write units|warning capture: another process runs"
+
+# The pipe stands in for `ssh home systemctl start teleport`.
+ON_PROMOTE = """if grep -q '"live": *"src"'; then echo > start-home; fi"""
+
+
+class Operator:
+    """Counts commands and seconds from a decision on."""
+
+    def __init__(self):
+        self.decided = time.monotonic()
+        self.commands, self.seconds = [], {}
+
+    def does(self, name, action, *arguments):
+        self.commands.append(name)
+        return action(*arguments)
+
+    def sees(self, what):
+        self.seconds[what] = time.monotonic() - self.decided
+
+    def __str__(self):
+        times = ", ".join(f"{what} after {seconds:.1f} s" for what, seconds in self.seconds.items())
+        return f"{len(self.commands)} commands ({', '.join(self.commands)}); {times}"
+
+
+class Failover(Sandbox):
+    """The course of every proof. A subclass says where the cluster keeps its data, and how that is lost."""
+
+    def test_the_cluster_fails_over_and_back(self):
+        self.sessions = []
+        self.build()
+        self.protect()
+        self.rehearse()
+        self.lose_region()
+        self.fail_over()
+        self.work_on_standby()
+        self.restore_region()
+        self.fail_back()
+        self.work_at_home()
+        self.protect_again(Operator())
+
+    def driftless(self, command, *words):
+        return self.start(driftless(), command, "-c", "clone.yaml", "--json", *words, name=command)
+
+    def service(self, *words, **variables):
+        """Starts `run`, and restarts it by the rules of packaging/driftless.service."""
+        run = shell(driftless(), "run", "-c", "clone.yaml", *words)
+        return self.start("sh", "-c", f"until {run}; do [ $? = 2 ] && exit 2; sleep 5; done", name="run", **variables)
+
+    def build_on(self, storage, own_disk):
+        self.home = Machine(self, "home", cluster.configure(self, storage), own_disk)
+        self.standby = Machine(self, "standby", self.folder / "clone-standby.yaml", own_disk)
+        self.home.start()
+        self.home.wait()
+        self.node = cluster.start_node(self)
+        everything = [{"resources": ["*"], "verbs": ["*"]}]
+        self.home.create(role("ssh", logins=["root"], node_labels={"*": "*"}), role("operator", rules=everything),
+                         user("alice", "ssh"), user("ed", "editor"), user("olga", "operator"))
+        for name in ("alice", "ed", "olga"):
+            self.home.sign(name)
+        self.ssh()
+        self.before = self.settings(self.home)
+        self.assertEqual(self.before["cluster_auth_preference"]["second_factor"], "webauthn")
+        self.assertIn(cluster.TOKEN, self.before["tokens"])
+
+    def settings(self, machine):
+        kinds = ("cluster_auth_preference", "cluster_networking_config", "session_recording_config")
+        return {kind: machine.get(kind)[0]["spec"] for kind in kinds} | {"tokens": machine.names("tokens")}
+
+    def ssh(self):
+        """Opens a recorded session with the certificate from before the disaster."""
+        def session():
+            client = tsh(self, "alice", "ssh", "-t", "root@node", "echo session $SSH_SESSION_ID")
+            return client.succeeds() and client.output().split()[-1]
+
+        self.sessions.append(until("the old certificate opens an SSH session", session, self.node))
+
+    def play_all(self):
+        for session in self.sessions:
+            def plays():
+                player = tsh(self, "olga", "play", "--format=json", session)
+                return player.succeeds() and "session.end" in player.output()
+
+            until(f"the recording {session} plays", plays)
+
+    def protect(self):
+        self.call(driftless(), "init", "--teleport-config", self.home.config, *self.destination, "-o", "clone.yaml")
+        os.mkfifo(self.folder / "start-home")
+        self.config = (self.folder / "clone.yaml").read_text() + f"\non_promote: {json.dumps(ON_PROMOTE)}\n"
+        self.play_all()
+        self.configure()
+        self.replicate()
+        self.wait_for_replica()
+
+    def configure(self):
+        self.write("clone.yaml", self.config)
+
+    def replicate(self):
+        self.runs = [self.service()]
+
+    def wait_for_replica(self):
+        since = time.monotonic()
+
+        def has_caught_up():
+            waited, status = time.monotonic() - since, self.driftless("status")
+            # The lag of appliers includes that of their capture.
+            return status.succeeds() and all(
+                of["consistent"] and of["lag_seconds"] is not None and of["lag_seconds"] < waited
+                for of in json.loads(status.output())["pipelines"] if of["name"] != "capture")
+
+        until("the replica has caught up", has_caught_up, *self.runs)
+        until("the replica is equal", lambda: self.driftless("verify").succeeds(), *self.runs)
+
+    def findings(self):
+        check = self.driftless("check")
+        check.succeeds()
+        self.assertTrue(check.events("checked"), check)
+        found = ["{severity} {name}: {what}".format(**finding) for finding in check.events("finding")]
+        return [finding for finding in found if not re.match(EXPECTED, finding)]
+
+    def drill(self):
+        return self.driftless("drill", "--teleport", given("TELEPORT"))
+
+    def rehearse(self):
+        with self.subTest("check finds nothing wrong"):
+            self.assertEqual(self.findings(), [])
+        with self.subTest("the drill passes"):
+            self.drill().output()
+        self.assertFalse(self.driftless("gate").succeeds())
+
+    def promote(self, operator, flag):
+        promote = operator.does("promote", self.driftless, "promote", "--wait", "--operator-role=operator", flag)
+        self.steps = until("promote prints its steps", lambda: promote.events("steps"), promote)[0]["steps"]
+        operator.sees("promoted")
+        return promote
+
+    def printed(self, text):
+        """Returns the commands with this text that the last `promote` has printed."""
+        commands = [command for step in self.steps for command in step["commands"] if text in command]
+        self.assertTrue(commands, f"no step has `{text}`: {self.steps}")
+        return commands
+
+    def fail_over(self):
+        operator = Operator()
+        promote = self.promote(operator, "--source-lost")
+        operator.does("start Teleport", self.standby.start, shell(driftless(), "gate", "--wait", "-c", "clone.yaml"))
+        self.arrive("failover", operator, promote, self.standby)
+
+    def fail_back(self):
+        # Teleport completes a recording some seconds after its session, and only if it is not stopped before.
+        self.play_all()
+        self.home.start(after="cat start-home")
+        operator = Operator()
+        self.failback = operator.does("failback", self.driftless, "failback")
+        self.failback.output()
+        operator.sees("in sync")
+        operator.does("stop Teleport", self.standby.stop)
+        promote = self.promote(operator, "--servers-stopped")
+        self.arrive("failback (on_promote starts Teleport)", operator, promote, self.home)
+        self.assertEqual(promote.events("receipt")[0]["source"], "healthy")
+
+    def arrive(self, way, operator, promote, machine):
+        machine.wait()
+        operator.sees("serving")
+        with self.subTest("promote confirms the cluster", way=way):
+            promote.output()
+            operator.sees("confirmed")
+            [confirmed] = promote.events("confirmed")
+            self.assertIn(machine.name, confirmed["server"])
+            self.assertIn(CLUSTER, confirmed["proxy"])
+            self.assertIsNone(confirmed.get("proxy_error"))
+        self.settle(operator, machine)
+        self.ssh()
+        operator.sees("SSH with the old certificate")
+        figure(f"teleport {type(self).__name__.lower()} {way}: {operator}")
+        with self.subTest("the limits hold", way=way):
+            self.assertLessEqual(len(operator.commands), MAX_COMMANDS)
+            self.assertLessEqual(operator.seconds["serving"], MAX_SECONDS)
+        self.assertEqual(self.settings(machine), self.before)
+        self.play_all()
+
+    def settle(self, operator, machine):
+        """Takes the steps that the new auth server needs after its start. Usually there are none."""
+
+    def work_on_standby(self):
+        self.standby.create(role("made-on-standby"))
+
+    def work_at_home(self):
+        self.assertIn("made-on-standby", self.home.names("roles"))
+
+    def protect_again(self, operator):
+        operator.does("failback", self.driftless, "failback").output()
+        for run in self.runs:
+            run.end()
+        operator.does("restart driftless", self.replicate)
+        self.assertFalse(self.driftless("gate").succeeds())
+        self.home.create(role("made-at-home"))
+        self.wait_for_replica()
+        operator.sees("verified")
+        figure(f"teleport {type(self).__name__.lower()} replicating again: {operator}")
+
+
+class OnDisk(Failover):
+    def build(self):
+        self.destination = ["--to", self.folder / "replica"]
+        self.build_on("", own_disk=False)
+
+    def lose_region(self):
+        self.home.process.end()
+        (self.folder / "data").rename(self.folder / "lost")
+
+    def restore_region(self):
+        (self.folder / "lost").rename(self.folder / "data")
+
+
+class Sqlite(OnDisk):
+    def may_write(self, name):
+        file = self.write("change.yaml", json.dumps(role(f"made-by-{name}")))
+        tctl = [cluster.program("tctl"), "-i", f"{name}.pem", "--auth-server=127.0.0.1:3025"]
+        return self.start(*tctl, "create", "-f", file).succeeds()
+
+    def work_on_standby(self):
+        super().work_on_standby()
+        with self.subTest("the change freeze holds, and can be lifted"):
+            self.standby.create(lock("mallory"))
+            self.assertTrue(self.may_write("ed"))
+            self.standby.shell("\n".join(self.printed("tctl lock"))).output()
+            until("the editor is locked out", lambda: not self.may_write("ed"))
+            self.assertTrue(self.may_write("olga"))
+            self.ssh()
+            self.standby.shell("\n".join(self.printed("tctl rm"))).output()
+            until("the editor may write again", lambda: self.may_write("ed"))
+            self.assertEqual(self.standby.names("locks"), ["mallory"])
+
+
+class Rotation(OnDisk):
+    def rehearse(self):
+        self.home.rotate("init")
+        self.home.rotate("update_clients")
+        self.wait_for_replica()
+        with self.subTest("check and the drill name the rotation"):
+            self.assertIn("update_clients", str(self.findings()))
+            drill = self.drill()
+            self.assertFalse(drill.succeeds(), drill)
+            self.assertIn("update_clients", str(drill))
+
+    def settle(self, operator, machine):
+        if machine is self.standby:
+            now, self.later = self.printed("tctl auth rotate")
+            self.assertIn("rollback", now, "a server without `proc` can follow no other phase")
+            operator.does("tctl auth rotate", machine.shell, now).output()
+        machine.wait_for_phase("rollback")
+
+    def work_on_standby(self):
+        self.standby.restart()
+        self.ssh()
+        super().work_on_standby()
+
+    def work_at_home(self):
+        self.home.shell(self.later).output()
+        self.home.wait_for_phase("standby")
+        self.home.restart()
+        self.ssh()
+        super().work_at_home()
+
+
+class DynamoDb(Failover):
+    def build(self):
+        self.first, self.second = aws.start(self)
+        self.first.create_bucket("sessions")
+        self.second.create_bucket(f"sessions-{self.second.name}")
+        self.destination = ["--to", self.second.name, "--enable-streams"]
+        self.build_on(STORAGE, own_disk=True)
+
+    def lose_region(self):
+        # The reader of the source is paused, so that the last two changes never leave the region.
+        os.killpg(self.runs[0].pid, signal.SIGSTOP)
+        self.home.create(role("lost-role"), lock("lost-lock"))
+        self.home.process.end()
+        self.first.lost = True
+        os.killpg(self.runs[0].pid, signal.SIGCONT)
+        self.scaling, self.first.scaling = self.first.scaling, []
+        self.assertIn(300, [call.get("MaxCapacity") for call in self.scaling])
+
+    def restore_region(self):
+        self.first.lost = False
+
+    def assert_tables_as_before(self, region):
+        self.assertCountEqual(region.scaling, self.scaling)
+        dynamodb = region.client("dynamodb")
+        for table in ("teleport", "events"):
+            backups = dynamodb.describe_continuous_backups(TableName=table)["ContinuousBackupsDescription"]
+            self.assertEqual(backups["PointInTimeRecoveryDescription"]["PointInTimeRecoveryStatus"], "ENABLED")
+        events = dynamodb.scan(TableName="events")["Items"]
+        self.assertLessEqual(set(self.sessions), {event["SessionID"]["S"] for event in events})
+        hours = {round((int(event["Expires"]["N"]) - time.time()) / 3600) for event in events}
+        self.assertEqual(hours, {RETENTION_HOURS})
+
+    def work_on_standby(self):
+        super().work_on_standby()
+        self.assert_tables_as_before(self.second)
+
+    def work_at_home(self):
+        self.assert_tables_as_before(self.first)
+        with self.subTest("what only the old region had comes back"):
+            self.assertEqual(self.home.names("locks"), [])
+            self.assertNotIn("lost-role", self.home.names("roles"))
+            self.home.tctl("create", self.failback.events("failback")[0]["file"])
+            until("the lock is back", lambda: self.home.names("locks") == ["lost-lock"])
+            until("the role is back", lambda: "lost-role" in self.home.names("roles"))
+        super().work_at_home()
+
+
+class Kafka(DynamoDb):
+    """The state goes through a topic. The broker and the capture are lost with the first region."""
+
+    def capture(self):
+        return self.service("-p", "capture", STATE="capture")
+
+    def start_broker(self):
+        self.broker = self.serve(9092, *self.java, "kafka.Kafka", "kafka.properties")
+
+    def configure(self):
+        self.write("kafka.properties", BROKER + (ROOT / "crates/testkit/fixtures/kafka/server.properties").read_text())
+        self.java = ["java", "-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", fixture("kafka-*") / "*"]
+        self.call(*self.java, "kafka.tools.StorageTool", "format", "--cluster-id=ZHJpZnRsZXNzLXRlc3RzIQ",
+                  "--config=kafka.properties")
+
+        topic = "{ type: kafka, brokers: ['127.0.0.1:9092'], topic: teleport, partitions: 3 }"
+        config = self.config.replace("name: state", "name: capture").replace("driftless-state", "state-${STATE}")
+        config = config.replace("    dst:\n", f"    dst: {topic}\n  - name: apply\n    src: {topic}\n    dst:\n", 1)
+        self.write("clone.yaml", config + "listen: false\n")
+        self.environment["STATE"] = "operator"
+        self.start_broker()
+
+    def replicate(self):
+        self.runs = [self.capture(), self.service("-p", "audit", "-p", "recordings")]
+        self.runs += [self.service("-p", "apply", STATE=f"applier-{number}") for number in range(3)]
+
+    def lose_region(self):
+        for applier in self.runs[-3:]:
+            until("each applier has a partition", lambda: "claimed the pipeline" in applier.err.read_text(), applier)
+        self.broker.send_signal(signal.SIGSTOP)
+        super().lose_region()
+        self.runs[0].end()
+
+    def restore_region(self):
+        self.broker.end()
+        super().restore_region()
+        self.start_broker()
+        self.runs[0] = self.capture()
+
+    def protect_again(self, operator):
+        if self.runs[0].poll() is not None:
+            self.runs[0] = operator.does("start the capture", self.capture)
+        until("the topic has caught up", lambda: self.driftless("verify", "-p", "capture").succeeds(), self.runs[0])
+        super().protect_again(operator)
