@@ -266,3 +266,25 @@ tests:
       - expr: count by (alertname, pipeline) (count_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 60m
         exp_samples: [{ labels: '{alertname="PipelineRestartsOften", pipeline="contested"}', value: 1 }]
+
+  - name: DrillOld and DrillNeverPassed look at the newest drill of all machines
+    interval: 4m
+    input_series:
+      - { series: 'up{job="driftless",instance="a"}', values: '1x400' }
+      - { series: 'driftless_drill_age_seconds{job="driftless",instance="a",pipeline="old"}', values: '172800+240x400' }
+      - { series: 'driftless_drill_age_seconds{job="driftless",instance="b",pipeline="old"}', values: 'NaN+0x400' }
+      - { series: 'driftless_drill_age_seconds{job="driftless",instance="a",pipeline="new"}', values: '0+240x400' }
+      - { series: 'driftless_drill_age_seconds{job="driftless",instance="b",pipeline="new"}', values: 'NaN+0x400' }
+      - { series: 'driftless_drill_age_seconds{job="driftless",instance="c",pipeline="new"}', values: '900000+240x400' }
+      - { series: 'driftless_drill_age_seconds{job="driftless",instance="a",pipeline="never"}', values: 'NaN+0x400' }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 59m
+      - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing"})
+        eval_time: 25h
+        exp_samples: [{ labels: '{alertname="DrillOld", pipeline="old"}', value: 1 }]
+      - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing"})
+        eval_time: 1570m
+        exp_samples:
+          - { labels: '{alertname="DrillOld", pipeline="old"}', value: 1 }
+          - { labels: '{alertname="DrillNeverPassed", pipeline="never"}', value: 1 }

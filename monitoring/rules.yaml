@@ -176,3 +176,27 @@ groups:
             Two processes take the pipeline from each other, or one process fails again and again. The log of driftless
             on {{ $labels.instance }} says which.
           document: docs/troubleshooting.md#another-process-has-taken-over
+
+      # For a daily drill. Only the machine that runs it knows its age; the others report NaN, which `>= 0` leaves out.
+      - alert: DrillOld
+        expr: min by (job, pipeline) (driftless_drill_age_seconds >= 0) > 2 * 86400
+        for: 1h
+        labels: { severity: ticket }
+        annotations:
+          summary: The last drill of {{ $labels.pipeline }} that passed is {{ $value | humanizeDuration }} old
+          description: >-
+            The drill fails, or no longer runs, so a failover may fail too. Run `driftless drill`, which names the problem.
+          document: docs/survive-a-region.md#rehearse-it
+
+      # Remove this rule if you run no drills, for example because the cluster's keys are in a KMS or an HSM.
+      - alert: DrillNeverPassed
+        expr: >
+          count by (job, pipeline) (driftless_drill_age_seconds)
+          unless on (job, pipeline) driftless_drill_age_seconds >= 0
+        for: 26h
+        labels: { severity: ticket }
+        annotations:
+          summary: No drill of {{ $labels.pipeline }} has passed yet
+          description: >-
+            Nothing shows that an auth server can run on this replica. Run `driftless drill`, and schedule it daily.
+          document: docs/survive-a-region.md#rehearse-it

@@ -20,7 +20,7 @@ root=$dist/root
 doc=$root/usr/share/doc/driftless
 mkdir -p "$root"/usr/share/{bash-completion/completions,zsh/vendor-completions,fish/vendor_completions.d,man/man1}
 install -D "$program" "$root/usr/bin/driftless"
-install -D -m 0644 packaging/driftless.service "$root/usr/lib/systemd/system/driftless.service"
+install -D -m 0644 -t "$root/usr/lib/systemd/system" packaging/driftless.service packaging/driftless-drill.{service,timer}
 "$program" completions bash >"$root/usr/share/bash-completion/completions/driftless"
 "$program" completions zsh >"$root/usr/share/zsh/vendor-completions/_driftless"
 "$program" completions fish >"$root/usr/share/fish/vendor_completions.d/driftless.fish"
@@ -36,6 +36,7 @@ install -D -m 0644 -t "$doc" README.md docs/*.md
 sed -i -e 's,](docs/,](,g' -e 's,](\.\./,](,g' "$doc"/*.md
 (cd "$doc" && perl -0777 -pi -e 's/\[([^]]+)\]\((?!https?:|#)([^)#]+)(#[^)]*)?\)/-e $2 ? $& : $1/ge' -- *.md)
 install -D -m 0644 -t "$doc/monitoring" monitoring/rules.yaml monitoring/dashboard.json
+install -D -t "$doc/examples/on_promote" examples/on_promote/*.sh
 install -m 0644 LICENSE "$doc/copyright"
 gzip -9nc CHANGELOG.md >"$doc/changelog.gz"
 

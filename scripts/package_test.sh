@@ -73,6 +73,8 @@ bash -n bash-completion/completions/driftless
 ! command -v fish >/dev/null || fish -n fish/vendor_completions.d/driftless.fish
 ! command -v man >/dev/null || man --warnings -l man/man1/driftless*.gz 2>&1 >/dev/null | (! grep .)
 cd "$PACKAGE_TEST_DIR"
+ls "$root"/usr/lib/systemd/system/driftless-drill.{service,timer} >>"$log" || fail "the units of the drill are missing"
+[ -z "$(find "$root/etc" -name 'driftless-drill.*')" ] || fail "the package has enabled the drill"
 step "installed $(driftless --version)"
 
 unit=$root/usr/lib/systemd/system/driftless.service

@@ -1,5 +1,7 @@
 # The configuration of driftless, as in clone.yaml. The chart sets `listen`, `state_dir` and `journal.max_bytes`.
 config: {}
+# The text of the standby's values for `teleport-cluster`, from `driftless init`: --set-file standby=clone-standby.yaml
+standby: ""
 # Instead of `config`: a Secret that holds the whole configuration under the key `clone.yaml`.
 existingSecret: ""
 # Secrets with passwords and certificates. The configuration finds each key of them at /secrets/SECRET/KEY.
@@ -39,6 +41,18 @@ serviceMonitor:
   enabled: false
   # Labels by which your Prometheus selects its monitors.
   labels: {}
+
+drill:
+  # Runs `driftless drill` in a CronJob.
+  enabled: false
+  # The image that you have built with packaging/Dockerfile.drill, with its tag.
+  image: ""
+  schedule: "17 3 * * *"
+  # Options of `driftless drill`, such as [--license, /secrets/license/license.pem].
+  args: []
+  # For driftless and one auth server. They must fit on the node of pod 0.
+  resources:
+    requests: { cpu: 100m, memory: 512Mi }
 
 # Where the pods may run, as in a pod.
 nodeSelector: {}

@@ -25,6 +25,9 @@ driftless listens on all addresses. `state_dir` is a folder in the volume, so th
 {{- $mebibytes := div (mul (trimSuffix "Gi" .Values.storage.size) 1024 8) (mul 10 $journals) -}}
 {{- $defaults := dict "journal" (dict "max_bytes" (printf "%dMiB" $mebibytes)) -}}
 {{- $required := dict "listen" "0.0.0.0:9464" "state_dir" "/var/lib/driftless/state" -}}
+{{- if .Values.standby -}}
+{{- $_ := set $required "standby" (dict "config" "clone-standby.yaml") -}}
+{{- end -}}
 {{- mustMergeOverwrite $defaults (deepCopy .Values.config) $required | toYaml -}}
 {{- end }}
 
@@ -35,10 +38,8 @@ driftless listens on all addresses. `state_dir` is a folder in the volume, so th
 {{- add (mul (regexFind "^[0-9]+" $memory) $unit) 128 -}}Mi
 {{- end }}
 
-{{/* What both containers have in common. */}}
+{{/* What all containers have in common. It ends with `volumeMounts`, so that a caller can add some. */}}
 {{- define "driftless.container" -}}
-{{- $repository := required "set image.repository to the image that you have built" .Values.image.repository -}}
-image: "{{ $repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
 env:
   - name: DRIFTLESS_CONFIG
     value: /etc/driftless/clone.yaml
@@ -61,5 +62,43 @@ volumeMounts:
   - name: secret-{{ $index }}
     mountPath: /secrets/{{ $name }}
     readOnly: true
+  {{- end }}
+{{- end }}
+
+{{/* What all pods have in common. It ends with `volumes`, so that a caller can add some. */}}
+{{- define "driftless.pod" -}}
+serviceAccountName: {{ .Values.serviceAccount.name | default (include "driftless.name" .) }}
+automountServiceAccountToken: false
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 65534
+  runAsGroup: 65534
+  fsGroup: 65534
+  # Otherwise Kubernetes opens the journal to the group at each start.
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+{{- with .Values.nodeSelector }}
+nodeSelector:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.tolerations }}
+tolerations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+volumes:
+  - name: config
+    secret:
+      secretName: {{ .Values.existingSecret | default (include "driftless.name" .) }}
+      defaultMode: 0440
+  {{- range $index, $name := .Values.secrets }}
+  - name: secret-{{ $index }}
+    secret:
+      secretName: {{ $name }}
+      defaultMode: 0440
   {{- end }}
 {{- end }}

@@ -8,4 +8,7 @@ metadata:
 stringData:
   clone.yaml: |
     {{- include "driftless.config" . | nindent 4 }}
+  {{- with .Values.standby }}
+  clone-standby.yaml: {{ toJson . }}
+  {{- end }}
 {{- end }}

@@ -1,6 +1,11 @@
 {{- if eq (empty .Values.config) (empty .Values.existingSecret) }}
 {{- fail "set either `config` or `existingSecret`" }}
 {{- end }}
+{{- if and .Values.standby .Values.existingSecret }}
+{{- fail "`standby` needs `config`; with `existingSecret`, put the file into that Secret" }}
+{{- end }}
+{{- $repository := required "set image.repository to the image that you have built" .Values.image.repository }}
+{{- $image := printf "%s:%s" $repository (.Values.image.tag | default .Chart.AppVersion) }}
 {{- $memory := include "driftless.memory" . }}
 {{- $resources := dict "requests" (dict "cpu" "100m" "memory" $memory) "limits" (dict "memory" $memory) }}
 {{- $resources = mustMergeOverwrite $resources (deepCopy .Values.resources) }}
@@ -33,26 +38,12 @@ spec:
         checksum/config: {{ include "driftless.config" . | sha256sum }}
         {{- end }}
     spec:
-      serviceAccountName: {{ .Values.serviceAccount.name | default (include "driftless.name" .) }}
-      automountServiceAccountToken: false
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65534
-        runAsGroup: 65534
-        fsGroup: 65534
-        # Otherwise Kubernetes opens the journal to the group at each start.
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile:
-          type: RuntimeDefault
       # Without this, `sleep` would be process 1, which ignores the signal to end.
       shareProcessNamespace: true
       containers:
         {{- if not .Values.paused }}
         - name: run
+          image: {{ $image | quote }}
           args: [run]
           {{- include "driftless.container" . | nindent 10 }}
           ports:
@@ -76,6 +67,7 @@ spec:
             {{- toYaml $resources | nindent 12 }}
         {{- end }}
         - name: commands
+          image: {{ $image | quote }}
           command: [sleep, infinity]
           {{- include "driftless.container" . | nindent 10 }}
           resources:
@@ -93,25 +85,7 @@ spec:
             matchLabels:
               {{- include "driftless.selector" $ | nindent 14 }}
         {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      volumes:
-        - name: config
-          secret:
-            secretName: {{ .Values.existingSecret | default (include "driftless.name" .) }}
-            defaultMode: 0440
-        {{- range $index, $name := .Values.secrets }}
-        - name: secret-{{ $index }}
-          secret:
-            secretName: {{ $name }}
-            defaultMode: 0440
-        {{- end }}
+      {{- include "driftless.pod" . | nindent 6 }}
   volumeClaimTemplates:
     - metadata:
         name: state
