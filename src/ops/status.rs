@@ -11,6 +11,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, PipelineRecord, Position, WalkId};
 use driftless_core::timing::wall_clock;
 use driftless_engine::plan::{self, Plan};
+use driftless_engine::preflight;
 use driftless_engine::reason::Reason;
 use driftless_engine::status::Phase;
 
@@ -19,7 +20,7 @@ use crate::ops::control::{self, Process};
 use crate::ops::reasons::Reasons;
 use crate::ops::route::Route;
 use crate::ops::view::{State, View, positions, was_consistent};
-use crate::ops::{owner, promote};
+use crate::ops::{owner, promote, work};
 
 /// How often to poll the pipeline's record.
 const POLL: Duration = Duration::from_millis(250);
@@ -38,7 +39,7 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
         Process::Unresponsive => (State::Unresponsive, vec![Reason::Unresponsive]),
         Process::Absent => (State::Stopped, Vec::new()),
     };
-    let (seen, head, promotion) = tokio::join!(Seen::read(&route), head(&route), promote::promotion::read(&route));
+    let (seen, mut head, promotion) = tokio::join!(Seen::read(&route), head(&route), promote::promotion::read(&route));
     let seen = match seen {
         Err(error) if state == State::Starting => {
             return Ok(View::new(&pipeline.name, state, [Reason::Failed(error.to_string())]));
@@ -48,7 +49,17 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
     if let Ok(Some(promotion)) = promotion {
         return Ok(View::new(&pipeline.name, State::Promoted, [Reason::Promoted(promotion.at)]));
     }
-    let mut view = from_records(&pipeline.name, &route.scope.extent, seen.record.as_ref(), head.as_ref().ok());
+    let mut rollback = None;
+    if let (Ok(_), Some(record)) = (&head, &seen.record) {
+        // The replica covers the head of a source that went back in time, and is not equal to it.
+        match in_time(&route, preflight::rollback(&work::observer(&route, config), record)).await {
+            Ok(sign) => rollback = sign,
+            Err(error) => head = Err(error),
+        }
+    }
+    let trusted = head.as_ref().ok().filter(|_| rollback.is_none());
+    let mut view = from_records(&pipeline.name, &route.scope.extent, seen.record.as_ref(), trusted);
+    view.reasons.extend(rollback.map(|sign| Reason::Differs(format!("the source was rolled back: {sign}"))));
     if state != State::Stopped {
         view.state = state;
         view.reasons = of_process
@@ -76,8 +87,12 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
 }
 
 pub(super) async fn head(route: &Route) -> Result<Checkpoint> {
+    in_time(route, route.source.source.head()).await
+}
+
+async fn in_time<T>(route: &Route, request: impl Future<Output = Result<T>>) -> Result<T> {
     let silent = |_| Error::transient(format!("no answer within {} s", route.timing.limits.answer.as_secs_f64()));
-    tokio::time::timeout(route.timing.limits.answer, route.source.source.head()).await.map_err(silent)?
+    tokio::time::timeout(route.timing.limits.answer, request).await.map_err(silent)?
 }
 
 /// Returns whether a process runs the pipeline, on this machine or another.

@@ -173,6 +173,8 @@ fn survives(backend: &str, harm: Harm) {
         assert_says(&site.run("clone", &[]), 2, &["promote --source-lost"]);
     }
     if matches!(harm, RolledBack | Recreated) {
+        let status = site.status();
+        assert!(status["consistent"] == false && status["reason"].to_string().contains("rolled back"), "{status}");
         assert_eq!(site.start("run", &[]).ended(PATIENCE).code(), Some(2), "{}", site.log());
     }
     let receipt = event(&both(&["--json", "--source-lost"], 0), "receipt");

@@ -44,12 +44,21 @@ pub async fn distrust(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> R
             is_emptied.then_some(Fact::EmptySource)
         }
     };
-    let (None, Some(source), Some(record)) = (&found, &pipeline.source_identity, record) else { return Ok(found) };
+    let (None, Some(record)) = (&found, record) else { return Ok(found) };
+    Ok(rollback(pipeline, record).await?.map(Fact::RolledBack))
+}
+
+/// Returns the sign that the source is older than the replica with this `record`, if there is one. Reads no rows.
+///
+/// # Errors
+/// When the source does not answer, or may still catch up.
+pub async fn rollback(pipeline: &Pipeline, record: &PipelineRecord) -> Result<Option<String>> {
+    let Some(source) = &pipeline.source_identity else { return Ok(None) };
     let frontier = record.frontier();
     let lineage = frontier
         .entries()
         .find_map(|(entry, _)| if let CheckpointEntry::Lineage(text) = entry { Some(text) } else { None });
-    Ok(source.rollback(lineage, &frontier.tail()).await?.map(Fact::RolledBack))
+    source.rollback(lineage, &frontier.tail()).await
 }
 
 /// Fails if the source cannot be trusted, unless the operator lets it replace the replica.

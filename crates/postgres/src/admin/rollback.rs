@@ -2,7 +2,7 @@
 //!
 //! A *lineage* is `<objects>@<timeline>`. A dump is restored into new objects, and a base backup into a new timeline.
 
-use driftless_core::error::Result;
+use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, Layout};
 use tokio_postgres::error::SqlState;
 
@@ -13,7 +13,8 @@ use crate::{Endpoint, Options};
 
 /// Returns the lineage of the database, as far as the role may read it. A standby does not say its timeline.
 pub(crate) async fn lineage(endpoint: &Endpoint, options: &Options, identity: &str) -> Result<String> {
-    const SQL: &str = "select coalesce(pg_catalog.to_regclass('kv')::pg_catalog.oid, 0), case when not pg_catalog.pg_is_in_recovery() \
+    const SQL: &str = "select coalesce(pg_catalog.to_regclass('kv')::pg_catalog.oid, 0), \
+        case when not pg_catalog.pg_is_in_recovery() \
         then pg_catalog.substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8) else '' end";
     let client = endpoint.borrow().await?;
     let (table, timeline): (u32, String) =
@@ -48,7 +49,16 @@ pub(crate) async fn sign(
     let Some(reached) = reached.iter().find_map(|(_, at)| Lsn::of(at).ok()?) else { return Ok(None) };
     let client = endpoint.borrow().await?;
     let (flushed, slot) = (head::flushed(&client).await?, slot::inspect(&client, &options.slot()).await?);
+    let is_standby = client.query_one_scalar("select pg_catalog.pg_is_in_recovery()", &[]).await;
+    let is_standby: bool = is_standby.map_err(|error| translate(&error, "ask whether the server is a standby"))?;
     client.give_back();
+    if flushed < reached && is_standby {
+        // It may still get the rest from its primary, or from the archive.
+        return Err(Error::transient(format!(
+            "cannot use the source: its server is a standby at {flushed}, and the replica is at {reached}; let it \
+             catch up, promote it, or name its primary in `src`"
+        )));
+    }
     if flushed < reached {
         return Ok(Some(format!("its WAL ends at {flushed}, and the replica is at {reached}")));
     }
