@@ -12,6 +12,7 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{Checkpoint, Slice};
+use driftless_core::pages::any_row;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_engine::plan;
@@ -22,8 +23,8 @@ use serde::Serialize;
 use crate::config::{Config, Pipeline};
 use crate::ops::local::Local;
 use crate::ops::objects::{ObjectRoute, once};
-use crate::ops::promote::promotion;
 use crate::ops::promote::seal::drop_slot;
+use crate::ops::promote::{Source, promotion, source};
 use crate::ops::replaced::{self, LostItems};
 use crate::ops::route::Route;
 use crate::ops::run::Pipelines;
@@ -59,7 +60,7 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
         let (name, route) = (Slice::pipeline(&written[0].name), Route::open(&before, &current[0])?);
         direction::reversed(config, &written[0])?;
         if promotion::read(&route).await?.is_some() {
-            Box::pin(refuse_unfit(config, &current[0])).await?;
+            Box::pin(refuse_absent(config, &current[0])).await?;
             directions.insert(name.to_owned(), !current[0].is_reversed);
             turning.push((&written[0], route));
         } else if !directions.contains_key(name) {
@@ -70,16 +71,18 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
         }
     }
     let after = direction::apply(config, &directions)?;
-    if !turning.is_empty() {
-        copy_objects(&before).await;
-    }
+
     let routes = after.pipelines.iter().map(|one| Route::open(&after, one)).collect::<Result<Vec<_>>>()?;
     let mut running = Config { pipelines: Vec::new(), object_pipelines: Vec::new(), ..after.taking_over() };
     for route in &routes {
         refuse_stale_topic(route).await?;
+        Box::pin(refuse_harm(&after, route)).await.map_err(with_rights)?;
         if route.source.topic.is_some() || !status::is_running(route).await? {
             running.pipelines.push(route.pipeline.clone());
         }
+    }
+    if !turning.is_empty() {
+        copy_objects(&before).await;
     }
     let is_alone = running.pipelines.len() == routes.len();
     let work = async {
@@ -94,46 +97,66 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
         waiting("the old backend to become a complete replica", until(&routes, was_consistent)).await;
         Ok(())
     };
-    Pipelines::open(&Arc::new(running), &[])?.run_during(Box::pin(work)).await.map_err(|error| {
-        match error.fault() {
-            Fault::Refused => error.about(
-                "a failback needs the rights of the other direction (for AWS: `driftless failback --print-iam`)",
-            ),
-            _ => error,
-        }
-    })?;
+    Pipelines::open(&Arc::new(running), &[])?.run_during(Box::pin(work)).await.map_err(with_rights)?;
     if is_alone {
         copy_objects(&after).await;
     }
     try_join_all(after.replicas().into_iter().map(|slices| report(&after, slices))).await
 }
 
-/// Fails unless the source of `pipeline` answers, and holds no other cluster than its destination. A folder that is not
-/// mounted must not become the replica.
-async fn refuse_unfit(config: &Config, pipeline: &Pipeline) -> Result<()> {
-    if config.permissions.replace_copy {
+fn with_rights(error: Error) -> Error {
+    const HINT: &str = "a failback needs the rights of the other direction (for AWS: `driftless failback --print-iam`)";
+    if error.fault() == Fault::Refused { error.about(HINT) } else { error }
+}
+
+/// Fails unless the source of `pipeline` answers. A folder that is not mounted must not become the replica.
+async fn refuse_absent(config: &Config, pipeline: &Pipeline) -> Result<()> {
+    let old = Route::open(config, direction::origin(config, pipeline)?)?;
+    match status::head(&old).await {
+        Err(error) if !config.permissions.replace_copy => Err(Error::transient(format!(
+            "cannot fail back to {}: {error}; try again when it is back. If it was deleted, add `--replace-copy` to \
+             create it",
+            old.source.place
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Fails if `route`, which runs in the new direction, would destroy a cluster. `--replace-copy` gives up another
+/// cluster in the old backend. Nothing accepts a live backend that was harmed since its promotion.
+async fn refuse_harm(config: &Config, route: &Route) -> Result<()> {
+    if !any_row(&*route.sink.store, |_| Ok(true)).await? {
         return Ok(());
     }
-    let (old, live) = (Route::open(config, direction::origin(config, pipeline)?)?, Route::open(config, pipeline)?);
-    let attempt = format!("fail back to {}", old.source.place);
-    status::head(&old).await.map_err(|error| {
-        Error::transient(format!(
-            "{error}; try again when it is back. If it was deleted, add `--replace-copy` to create it"
-        ))
-        .during(&attempt)
-    })?;
-    let Some(store) = old.whole_source.as_ref().filter(|_| old.is_cluster()) else { return Ok(()) };
-    let (there, here) = tokio::try_join!(
-        read_authorities(&**store, &*old.codecs[0]),
-        read_authorities(&*live.whole_sink, &*live.codecs[1])
-    )?;
-    if there.id.is_some() && here.id.is_some() && there.id != here.id {
-        return Err(Error::config(
-            "the old backend holds another cluster now; if nobody needs that, overwrite it with `--replace-copy`",
+    let Some((state, detail)) = source::harm(config, route).await? else { return Ok(()) };
+    let why = if state == Source::OtherCluster && is_as_promoted(config, route).await? {
+        if config.permissions.replace_copy {
+            return Ok(());
+        }
+        "the old backend holds another cluster now; if nobody needs that, overwrite it with `--replace-copy`".to_owned()
+    } else {
+        let step = match status::inspect(route).await? {
+            Some(_) => "run `driftless promote --source-lost`",
+            None => "start its own servers",
+        };
+        format!(
+            "the live backend {}; driftless changed nothing in the old one, which may be the last good data; to use \
+             that again, stop the live servers, and {step}",
+            state.describe(detail.as_deref())
         )
-        .during(attempt));
-    }
-    Ok(())
+    };
+    Err(Error::config(why).during(format!("fail back to {}", route.sink.place)))
+}
+
+/// Returns whether the backend that `route` reads has the cluster that was promoted there, with its authorities.
+async fn is_as_promoted(config: &Config, route: &Route) -> Result<bool> {
+    let live = Route::open(config, direction::origin(config, &route.pipeline)?)?;
+    let (true, Some(store), Some(side)) = (live.is_cluster(), &live.whole_source, &live.source_as_sink) else {
+        return Ok(false);
+    };
+    let (contents, promotion) = tokio::try_join!(read_authorities(&**store, &*live.codecs[0]), side.promotion())?;
+    let promoted = promotion.and_then(|promotion| promotion.cluster);
+    Ok(contents.refusals().is_empty() && contents.id.is_none_or(|id| Some(id.to_string()) == promoted))
 }
 
 /// Fails if `route` applies a topic that is far behind the live backend.

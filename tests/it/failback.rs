@@ -1,7 +1,7 @@
 //! `failback`: one file serves both directions, on every machine.
 
 use driftless_testkit::program::Site;
-use driftless_testkit::teleport::{PgDb, assert_same, now_us};
+use driftless_testkit::teleport::{Item, PgDb, assert_same, now_us};
 use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{boto, etcd, pg};
 use serde_json::json;
@@ -119,10 +119,7 @@ fn a_refused_failback_turns_nothing_and_the_second_region_may_be_lost_too() {
     old.put(&heartbeat("auth-a"));
     refused(2, "two clusters are running: stop h (auth-a)");
     old.delete("/authservers/auth-a");
-    old.put(&item(
-        "/cluster_configuration/name",
-        &json!({"spec": {"cluster_name": "example.com", "cluster_id": "new"}}),
-    ));
+    old.put(&other_name());
     refused(2, "the old backend holds another cluster");
     std::fs::remove_dir_all(&old.folder).unwrap();
     refused(1, "try again when it is back");
@@ -132,4 +129,36 @@ fn a_refused_failback_turns_nothing_and_the_second_region_may_be_lost_too() {
     [&new.folder, &site.folder().join("state")].into_iter().for_each(|lost| std::fs::remove_dir_all(lost).unwrap());
     site.timing("owner_watch=100ms");
     assert_eq!(site.done("promote", &["--source-lost"])["failback"], true);
+}
+
+#[test]
+fn no_option_copies_a_harmed_live_backend_over_the_old_one() {
+    let (site, old, new) = cloned("failback-harmed", &[], "");
+    site.done("promote", &["--source-lost"]);
+    let before = old.dump(now_us());
+    let refused = |why| {
+        assert_says(&site.run("failback", &["--replace-copy"]), 2, &[why, "last good data"]);
+        assert_same(&before, &old.dump(now_us()));
+    };
+    new.delete("/authorities/host/example.com");
+    refused("the live backend is damaged");
+    new.query("delete from kv");
+    refused("the live backend is empty");
+    cluster_items().iter().for_each(|one| new.put(one));
+    new.put(&other_name());
+    refused("it holds another cluster");
+}
+
+#[test]
+fn another_cluster_in_the_old_backend_is_replaced_on_request() {
+    let (site, old, new) = cloned("failback-other", &[], "");
+    site.done("promote", &["--source-lost"]);
+    old.put(&other_name());
+    site.done("failback", &["--replace-copy"]);
+    assert_same(&new.dump(now_us()), &old.dump(now_us()));
+}
+
+fn other_name() -> Item {
+    let spec = json!({"cluster_name": "example.com", "cluster_id": "0b7f6f0e-5a43-4c0a-9d55-3f1e7c2a9b10"});
+    item("/cluster_configuration/name", &json!({ "spec": spec }))
 }

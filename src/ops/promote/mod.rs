@@ -38,7 +38,7 @@ pub(crate) mod promotion;
 mod receipt;
 mod sample;
 pub(crate) mod seal;
-mod source;
+pub(crate) mod source;
 
 /// The warning for a copy that is complete, but may be out of date.
 const STALE: &str = "no pipeline kept this replica up to date: it has the state of its last `clone` or `restore`";

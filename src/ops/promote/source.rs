@@ -78,18 +78,8 @@ async fn ask(config: &Config, route: &Route, limit: Duration, watches: bool) -> 
 async fn examine(config: &Config, route: &Route, watches: bool, found: &mut Probed) -> Result<()> {
     let begun = wall_clock();
     status::head(route).await?;
-    if let Some(fact) =
-        preflight::distrust(&work::observer(route, config), status::inspect(route).await?.as_ref()).await?
-    {
-        match fact {
-            Fact::DamagedSource(why) => found.set(Source::Damaged, why),
-            Fact::RolledBack(sign) => found.set(Source::RolledBack, sign),
-            Fact::ClusterGone if any_row(&*route.source.store, |_| Ok(true)).await? => {
-                found.set(Source::Damaged, "it has lost the cluster's name".to_owned())
-            }
-            Fact::ClusterGone | Fact::EmptySource => found.set(Source::Empty, None),
-            _ => found.set(Source::OtherCluster, route.is_cluster().then(|| "it holds another cluster".to_owned())),
-        }
+    if let Some((state, detail)) = harm(config, route).await? {
+        found.set(state, detail);
         return Ok(());
     }
     if let Some(topic) = &route.source.topic {
@@ -118,4 +108,21 @@ async fn examine(config: &Config, route: &Route, watches: bool, found: &mut Prob
         }
     }
     Ok(())
+}
+
+/// Returns the state of a source that is no longer what its replica was made from, and the evidence.
+pub(crate) async fn harm(config: &Config, route: &Route) -> Result<Option<(Source, Option<String>)>> {
+    let record = status::inspect(route).await?;
+    let Some(fact) = preflight::distrust(&work::observer(route, config), record.as_ref()).await? else {
+        return Ok(None);
+    };
+    Ok(Some(match fact {
+        Fact::DamagedSource(why) => (Source::Damaged, Some(why)),
+        Fact::RolledBack(sign) => (Source::RolledBack, Some(sign)),
+        Fact::ClusterGone if any_row(&*route.source.store, |_| Ok(true)).await? => {
+            (Source::Damaged, Some("it has lost the cluster's name".to_owned()))
+        }
+        Fact::ClusterGone | Fact::EmptySource => (Source::Empty, None),
+        _ => (Source::OtherCluster, route.is_cluster().then(|| "it holds another cluster".to_owned())),
+    }))
 }
