@@ -39,6 +39,14 @@ pub(crate) fn log_state(view: &View<'_>, cursor: &LogPosition, now: i128) -> Res
             && is_true("select exists (select 1 from driftless_lane)")?)
     };
     let counts = !view.inside.is_wal() && !is_written_by_us().map_err(|error| fault(ATTEMPT, error))?;
+    let control_commit =
+        || match is_true("select exists (select 1 from sqlite_master where name = 'driftless_control')")? {
+            true => view
+                .connection
+                .prepare_cached("select max(counter) from driftless_control")?
+                .query_row([], |row| row.get(0)),
+            false => Ok(None),
+        };
     let next = event(view, "select id, created from events where id > ?1 order by id limit 1", [signed(cursor.id)?])?;
     Ok(LogState {
         ends: first.zip(last),
@@ -46,6 +54,7 @@ pub(crate) fn log_state(view: &View<'_>, cursor: &LogPosition, now: i128) -> Res
         next: next.map(|event| event.id),
         counter: view.inside.counter(),
         counts,
+        control_commit: control_commit().map_err(|error| fault(ATTEMPT, error))?,
         now,
     })
 }

@@ -114,6 +114,8 @@ pub struct LogState {
     /// Whether `counter` rises by one for each commit of Teleport, and for nothing else. False in WAL mode, or if
     /// driftless also writes to this file.
     pub counts: bool,
+    /// The counter just before driftless last wrote its control record. That commit has no event.
+    pub control_commit: Option<u32>,
     /// When the transaction began, by our clock, in nanoseconds.
     pub now: i128,
 }
@@ -204,7 +206,9 @@ fn is_changed_by_hand(cursor: &LogPosition, look: &LogState) -> bool {
         (Some((first, last)), None) if first.created < seen.at - TRIM_AGE => last.id.saturating_sub(cursor.id),
         (Some(_), None) => return false,
     };
-    u64::from(look.counter.wrapping_sub(seen.counter)) > explained
+    let commits = look.counter.wrapping_sub(seen.counter);
+    let is_one_ours = look.control_commit.is_some_and(|before| before.wrapping_sub(seen.counter) < commits);
+    u64::from(commits) > explained + u64::from(is_one_ours)
 }
 
 #[cfg(test)]

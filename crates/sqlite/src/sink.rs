@@ -110,20 +110,22 @@ impl ControlStore for SqliteSink {
 
     fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool> {
         const ATTEMPT: &str = "write the control record";
-        const CREATE: &str =
-            "create table if not exists driftless_control (id integer primary key, record text not null)";
+        const CREATE: &str = "create table if not exists driftless_control (id integer primary key, record text not null, counter integer)";
         let (options, seen, new) = (Arc::clone(&self.options), seen.map(str::to_owned), new.to_owned());
         Box::pin(blocking(move || {
             let failed = |error| fault(ATTEMPT, error);
-            locate(&options, Role::Sink)?;
+            let reader = locate(&options, Role::Sink)?;
             make_file(&options)?;
             let mut connection = connect(&options, ATTEMPT)?;
             let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(failed)?;
             if control_record(&transaction).map_err(failed)? != seen {
                 return Ok(false);
             }
+            // A pipeline that reads this file must not take this commit for a change by hand.
+            let counter =
+                reader.as_ref().map(|reader| reader.read(ATTEMPT, |view| Ok(view.inside.counter()))).transpose()?;
             transaction.execute_batch(CREATE).map_err(failed)?;
-            transaction.execute("replace into driftless_control values (1, ?1)", [new]).map_err(failed)?;
+            transaction.execute("replace into driftless_control values (1, ?1, ?2)", (new, counter)).map_err(failed)?;
             transaction.commit().map(|()| true).map_err(failed)
         }))
     }
