@@ -12,6 +12,7 @@ use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_engine::plan::Plan;
 use driftless_engine::reason::Reason;
 use driftless_engine::status::{Phase, Status, StatusHandle};
+use futures_util::future::try_join_all;
 
 use super::Replica;
 use crate::config::{Config, Lanes, Pipeline};
@@ -80,7 +81,7 @@ pub(crate) async fn own(local: &Local, limits: &Limits) -> Result<Ownership> {
 /// What a copy must have before it may be promoted.
 enum Goal {
     /// All changes up to the source's head. [`Status::heads`], which counts the source's reports of its head, must
-    /// first reach this number. The next report may be stale, so callers wait for two more.
+    /// first reach this number. In a running pipeline the next report may be stale, so callers wait for two more.
     Head(u64),
     /// Everything up to this position, where the journal ends.
     Journal(Checkpoint),
@@ -124,14 +125,19 @@ pub(super) async fn catch_up(config: &Config, replicas: &mut [&mut Replica]) -> 
     let has_run = !running.pipelines.is_empty();
     let work = Pipelines::open(&Arc::new(running), &lost.iter().map(String::as_str).collect::<Vec<_>>())?;
     let statuses: HashMap<_, _> = work.statuses().into_iter().map(|(status, _)| (status.get().name, status)).collect();
-    let all = async {
-        for (index, route, goal) in &goals {
-            let waited = statuses.get(&route.pipeline.name).zip(goal.as_ref());
-            Box::pin(wait_and_verify(config, route, waited, &mut replicas[*index].receipt)).await?;
-        }
-        Ok(())
-    };
-    work.run_during(all).await.map(|()| has_run)
+    // The cluster is down meanwhile, so wait for all replicas at once.
+    let (goals, statuses) = (&goals, &statuses);
+    let mut waits = Vec::new();
+    for (index, replica) in replicas.iter_mut().enumerate() {
+        waits.push(async move {
+            for (_, route, goal) in goals.iter().filter(|(of, ..)| *of == index) {
+                let waited = statuses.get(&route.pipeline.name).zip(goal.as_ref());
+                Box::pin(wait_and_verify(config, route, waited, &mut replica.receipt)).await?;
+            }
+            Ok(())
+        });
+    }
+    work.run_during(async { try_join_all(waits).await.map(drop) }).await.map(|()| has_run)
 }
 
 /// Returns what one pipeline must still bring, if anything.
@@ -142,7 +148,7 @@ async fn goal(config: &Config, route: &Route, has_topic: bool, receipt: &mut Rec
         return Ok(None);
     }
     let end = match (has_topic, receipt.source_used) {
-        (false, true) => return Ok(Some(Goal::Head(2))),
+        (false, true) => return Ok(Some(Goal::Head(1))),
         (true, true) => Ok(Some(status::head(route).await?)),
         (true, false) => status::head(route).await.map(Some),
         (false, false) => shared::captured(config, &route.pipeline),
@@ -190,8 +196,10 @@ async fn wait_and_verify(
         }
     };
     let compared = tokio::select! {
-    compared = compare(config, &route.pipeline) => compared,
-    () = silent => return Err(Error::transient("cannot compare both sides: the source has stopped answering; try again")),
+        compared = compare(config, &route.pipeline) => compared,
+        () = silent => {
+            return Err(Error::transient("cannot compare both sides: the source has stopped answering; try again"));
+        }
     };
     if let Some(status) = status {
         waiting(LAST, wait_for_goal(route, status, &Goal::Head(status.get().heads + 2))).await?;

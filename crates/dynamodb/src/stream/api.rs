@@ -52,6 +52,8 @@ pub(crate) struct Listing {
     pub second: i64,
     /// Whether the stream records changes. False while DynamoDB is still turning it on.
     pub is_on: bool,
+    /// When the stream was turned on, in seconds of the service's clock.
+    pub created: Option<i64>,
 }
 
 /// A page of a shard's records.
@@ -110,7 +112,8 @@ impl Streams {
             after = page.last_evaluated_shard_id;
             if after.is_none() {
                 let second = second.unwrap_or_else(local_time);
-                return Ok(Listing { shards, asked, second, is_on });
+                let created = page.creation_request_date_time.map(|at| at.secs());
+                return Ok(Listing { shards, asked, second, created, is_on });
             }
         }
         Err(Error::transient("cannot list the shards of the table's stream: DynamoDB keeps sending more pages"))

@@ -102,6 +102,8 @@ pub(super) struct Follower {
     head_requests: mpsc::UnboundedReceiver<HeadRequest>,
     pending_heads: Vec<(PendingHead, oneshot::Sender<Checkpoint>)>,
     iterators: BTreeMap<String, String>,
+    /// See [`Opened::created`].
+    created: Option<i64>,
     settle: Duration,
 }
 
@@ -114,7 +116,7 @@ impl Follower {
         head_requests: mpsc::UnboundedReceiver<HeadRequest>,
         out: mpsc::Sender<Result<Batch>>,
     ) -> Self {
-        let Opened { arn, keys, table, lineage, iterators } = opened;
+        let Opened { arn, created, keys, table, lineage, iterators } = opened;
         let settle = streams.access().options().stream_settle;
         Self {
             pages: Pages::new(streams, &arn, pool.count() * pool.batch_bytes()),
@@ -131,6 +133,7 @@ impl Follower {
             head_requests,
             pending_heads: Vec::new(),
             iterators,
+            created,
             settle,
         }
     }
@@ -197,7 +200,8 @@ impl Follower {
             let (iterator, seen) = (self.iterators.remove(&id), offset.seen());
             // A shard without an iterator was not ready when the stream was opened. Its parent has just ended, so the
             // shard has no records from before `seen`.
-            let empty_pages = if iterator.is_some() { EmptyPages::after(&offset) } else { EmptyPages::since(seen) };
+            let empty_pages =
+                if iterator.is_some() { EmptyPages::after(&offset, self.created) } else { EmptyPages::since(seen) };
             let schedule = Schedule::new(Instant::now(), least, quiet);
             let (is_asked, failures, throttled) = (false, 0, None);
             self.readers.insert(
@@ -270,7 +274,7 @@ impl Follower {
                     let what = format!("{FAILURES} iterators in a row expired before they were used");
                     return Err(Error::transient(what).during(format!("follow shard {shard}")));
                 }
-                reader.empty_pages = EmptyPages::after(&reader.offset);
+                reader.empty_pages = EmptyPages::after(&reader.offset, self.created);
                 reader.schedule.renewed(now);
                 return Ok(());
             }

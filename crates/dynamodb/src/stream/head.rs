@@ -70,10 +70,11 @@ impl EmptyPages {
         Self { since: second, pages: 0, last: None }
     }
 
-    /// Starts a count of empty pages for a reader that resumes after `offset`. If no record was read yet, the shard's
-    /// age is unknown. Then the shard counts as idle only after [`MAX_EMPTY_PAGES`] empty pages.
-    pub(crate) fn after(offset: &Offset) -> Self {
-        Self::since(if offset.is_begin() { 0 } else { offset.seen() })
+    /// Starts a count of empty pages for a reader that resumes after `offset`. If no record was read yet, the shard may
+    /// be as old as its stream, which was `created` at that Unix time. If that is unknown too, the shard counts as idle
+    /// only after [`MAX_EMPTY_PAGES`] empty pages.
+    pub(crate) fn after(offset: &Offset, created: Option<i64>) -> Self {
+        Self::since(if offset.is_begin() { created.unwrap_or(0) } else { offset.seen() })
     }
 
     /// Counts an empty page that was requested at `asked`. If the shard now seems idle (see [`EmptyPages::is_enough`]),
@@ -164,7 +165,7 @@ mod tests {
             let page = |_: &u32| empty_pages.page(now, second).is_some();
             (1..100).find(page).unwrap()
         };
-        let record = |second| EmptyPages::after(&Offset::after("17", second).unwrap());
+        let record = |second| EmptyPages::after(&Offset::after("17", second).unwrap(), None);
         for (ago, expected) in
             [(0, 2), (59, 2), (60, 3), (600, 12), (3_600, MAX_EMPTY_PAGES), (90_000, MAX_EMPTY_PAGES)]
         {
@@ -173,7 +174,8 @@ mod tests {
         assert_eq!(pages(record(100_001), Some(100_000)), 2, "two pages must be enough after a record from the future");
         assert_eq!(pages(record(100_000), None), MAX_EMPTY_PAGES);
         // A shard's first record may lie anywhere after its beginning.
-        assert_eq!(pages(EmptyPages::after(&Offset::begin(100_000)), Some(100_000)), MAX_EMPTY_PAGES);
+        let unread = |created| pages(EmptyPages::after(&Offset::begin(100_000), created), Some(100_000));
+        assert_eq!([None, Some(90_000), Some(99_820)].map(unread), [MAX_EMPTY_PAGES, MAX_EMPTY_PAGES, 5]);
         assert_eq!(pages(EmptyPages::since(100_000), Some(100_000)), 2);
     }
 

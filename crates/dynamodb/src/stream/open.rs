@@ -45,6 +45,8 @@ const AT_ONCE: usize = 8;
 
 pub(super) struct Opened {
     pub(super) arn: String,
+    /// When the stream was turned on, in seconds of the service's clock.
+    pub(super) created: Option<i64>,
     pub(super) keys: Keys,
     pub(super) table: Arc<Table>,
     pub(super) lineage: Lineage,
@@ -90,7 +92,7 @@ async fn turn_on_stream(access: &Access) -> Result<String> {
     // If another process has just turned the stream on, the service refused our request. So look at the table anyway.
     match stream_of(access.options(), &present(access).await?) {
         Ok(arn) => {
-            tracing::info!(table = name, pipeline = arn, "the table's stream was turned on, with new images");
+            tracing::info!(table = name, stream = arn, "the table's stream was turned on, with new images");
             Ok(arn)
         }
         Err(_) => Err(done
@@ -189,7 +191,7 @@ pub(super) async fn open(streams: &Streams, from: &Checkpoint) -> Result<Opened>
     let table = DynamoStore::new(access).tables().await?.into_iter().next();
     let table = table.ok_or_else(|| Error::transient(format!("cannot {attempt}: the table has just been deleted")))?;
     let keys = Keys::of(access.options().layout, &table)?;
-    Ok(Opened { arn, keys, table, lineage, iterators })
+    Ok(Opened { arn, created: listing.created, keys, table, lineage, iterators })
 }
 
 /// Fails if DynamoDB may have deleted the first record of a shard before driftless has read it. `second` is the
