@@ -23,6 +23,9 @@ pub(super) fn text(receipt: &Receipt) -> String {
     let risk = match (receipt.data_at_risk_seconds, &receipt.last_change) {
         _ if *source_used && receipt.promoted => "none".to_owned(),
         _ if *source_used => "none, if nothing writes any more: the last changes are copied first".to_owned(),
+        (Some(seconds), Some(until)) if receipt.data_at_risk_estimated => {
+            format!("changes of the last {seconds:.0} s may be missing, since {until}; that is an estimate")
+        }
         (Some(seconds), Some(until)) => {
             format!("changes of the last {seconds:.0} s may be missing; the replica is complete up to {until}")
         }
@@ -100,7 +103,8 @@ pub(super) fn confirmed(Confirmed { cluster, server, proxy, proxy_error }: &Conf
         }
     };
     format!(
-        "\nCONFIRMED: auth server {server} runs {cluster} on the promoted backend, with the same authorities.\n{proxy}\n"
+        "\nCONFIRMED: auth server {server} runs {cluster} on the promoted backend, with the same authorities.\n\
+         {proxy}\n"
     )
 }
 
@@ -142,5 +146,6 @@ pub(super) fn after_failback(is_reversed: bool) -> &'static str {
     }
     "\nTo go back now, stop the live auth servers, and run `driftless promote --wait` with the same file.\n\
      To go back later, start `driftless run` again (systemctl restart driftless).\n\
-     WARNING: this machine is now in the live region, and is lost with it. To stay long, run driftless in the other one.\n"
+     WARNING: this machine is now in the live region, and is lost with it. To stay long, run driftless in the \
+     other one.\n"
 }

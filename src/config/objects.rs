@@ -18,6 +18,8 @@ pub struct ObjectPipeline {
     pub src: Settings,
     /// The destination.
     pub dst: Settings,
+    /// Whether a failback has swapped the file's `src` and `dst`.
+    pub is_reversed: bool,
     /// The name of a pipeline that copies audit events. Its upload events tell this pipeline about new recordings.
     pub announced_by: Option<String>,
     /// Time between two full listings. `None`: the default for the layout.
@@ -72,6 +74,7 @@ pub(super) fn read(section: &Section<'_>) -> Result<ObjectPipeline> {
         list_every,
         parallel,
         max_rate: section.size("max_rate", 1 << 20)?,
+        is_reversed: false,
         memory: 0,
         // A large recording, or a listing, may take minutes.
         lag_budget: section.duration("lag_budget")?.unwrap_or(Duration::from_secs(300)),

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use driftless_core::conditional::CONFLICTS;
 use driftless_core::control::{ControlRecord, Turn};
 use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::{Error, Result};
@@ -91,6 +92,7 @@ pub(super) fn reversed_objects(pipeline: &ObjectPipeline) -> ObjectPipeline {
     let ObjectPipeline { name, src, dst, announced_by, .. } = pipeline.clone();
     ObjectPipeline {
         name: back_name(&name),
+        is_reversed: true,
         src: dst,
         dst: src,
         announced_by: announced_by.as_deref().map(back_name),
@@ -215,21 +217,15 @@ pub(super) async fn record(config: &Config, pipeline: &Pipeline, is_reversed: bo
     }
     let number = control_record(&sides[1], limit).await?.turns.get(name).map_or(0, |turn| turn.number) + 1;
     for (side, is_source) in sides.iter().zip([false, true]) {
+        let none = || Error::config(format!("{} cannot record a failback", side.place));
+        let control = side.control.as_deref().ok_or_else(none)?;
         let write = || async {
             let mut record = control_record(side, limit).await?;
             record.turns.insert(name.to_owned(), Turn { number, is_source });
-            record
-                .write(
-                    side.control
-                        .as_deref()
-                        .ok_or_else(|| Error::config(format!("{} cannot record a failback", side.place)))?,
-                )
-                .await
+            record.write(control).await
         };
         // The pipeline writes the record once, too, at about this time.
-        if write().await.is_err() {
-            write().await?;
-        }
+        CONFLICTS.tries(2).retry(write, Result::is_err).await?;
     }
     remember(config, name, is_reversed);
     Ok(())

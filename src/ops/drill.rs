@@ -212,7 +212,8 @@ impl Scratch {
     /// Lets the running server sign with the host authority and with the user authority. Returns the problem if it
     /// cannot.
     async fn sign(&self, program: Program<'_>) -> Result<(), String> {
-        const USER: &str = "kind: role\nversion: v5\nmetadata: {name: driftless-drill}\nspec: {allow: {logins: [driftless-drill]}}\n---\n\
+        const USER: &str = "kind: role\nversion: v5\nmetadata: {name: driftless-drill}\n\
+            spec: {allow: {logins: [driftless-drill]}}\n---\n\
             kind: user\nversion: v2\nmetadata: {name: driftless-drill}\nspec: {roles: [driftless-drill]}\n";
         let (tctl, file) = (program.teleport.with_file_name("tctl"), |name| self.dir.join(name));
         fs::write(file("user.yaml"), USER)

@@ -139,7 +139,14 @@ pub(super) fn lost(folders: &[Local], since: Option<Timestamp>) -> Result<LostIt
         let class = classes::of(key.as_bytes()).map(|known| known.class);
         let is_passing = matches!(
             class,
-            Some(Class::Presence | Class::Logins | Class::Sessions | Class::Migrations | Class::Cluster)
+            Some(
+                Class::Presence
+                    | Class::Logins
+                    | Class::Sessions
+                    | Class::Migrations
+                    | Class::Cluster
+                    | Class::Namespaces
+            )
         );
         if !is_passing && item["at"].as_str().and_then(|at| at.parse().ok()) >= since {
             // By key, roles come before the users who need them.

@@ -352,7 +352,8 @@ async fn saving_progress<T>(route: &Route, status: &StatusHandle, pipeline: impl
             biased;
             result = pipeline => {
     let status = status.get();
-    status.complete.filter(|_| status.is_settled && was_consistent(&status.frontier)).inspect(|at| route.local.save_complete(*at));
+            let is_whole = status.is_settled && was_consistent(&status.frontier);
+            status.complete.filter(|_| is_whole).inspect(|at| route.local.save_complete(*at));
     result
     }
     never = note => never,

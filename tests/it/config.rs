@@ -421,7 +421,7 @@ fn every_key_of_a_dynamodb_side_is_read() {
     assert_eq!((dst.recoverable, dst.checkpoints.as_str()), (true, "ours"));
     assert_eq!(dst.keys, Some(("a".into(), "planted-4".into())));
     assert_eq!(dst.endpoint.as_deref(), Some("http://127.0.0.1:8000"));
-    assert!(config.notes.iter().any(|note| note.contains("`auto_scaling` is left to Teleport")), "{:?}", config.notes);
+
     assert!(!format!("{config:?}").contains("planted"));
 }
 

@@ -17,6 +17,12 @@ pub trait ControlStore: Send + Sync {
 
     /// Durably stores `new` if the stored text is `seen`, in one step. Otherwise changes nothing, and returns false.
     fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool>;
+
+    /// Fails if the destination would refuse a [`ControlStore::swap`], and changes no record. By default, tries a swap
+    /// whose condition cannot hold: no stored text is empty.
+    fn check_writable(&self) -> Fut<'_, ()> {
+        Box::pin(async { self.swap(Some(""), "").await.map(drop) })
+    }
 }
 
 /// The control record of a destination.

@@ -175,14 +175,24 @@ async fn check_checkpoint_table(access: &Access, found: &mut Vec<Finding>) {
 }
 
 /// Warns of a provisioned table that is too small for all agents at once. `storage` has the auth servers' keys.
-pub(crate) fn server_capacity(name: &str, table: &Described, storage: &serde_json::Value) -> Option<Finding> {
+pub(crate) fn server_capacity(options: &Options, table: &Described, storage: &serde_json::Value) -> Option<Finding> {
     /// The units of a table that Teleport creates.
     const USUAL: i64 = 10;
     let (read, write) = table.shape.units?;
     let least = |key: &str| storage[key].as_i64().unwrap_or(0).max(USUAL);
     let scaling = if storage["auto_scaling"] == true { ", and auto scaling takes minutes" } else { "" };
-    (read <= least("read_min_capacity") || write <= least("write_min_capacity")).then(|| Finding::warning(
-format!("table {name} is at its minimum capacity, {read} read and {write} write units; after a failover all agents reconnect at once{scaling}"),
-format!("raise it first: `aws dynamodb update-table --table-name {name} --provisioned-throughput ReadCapacityUnits={},WriteCapacityUnits={}`", storage["read_max_capacity"].as_i64().unwrap_or(10 * read), storage["write_max_capacity"].as_i64().unwrap_or(10 * write)),
-))
+    let most = |key: &str, now: i64| storage[key].as_i64().unwrap_or(10 * now);
+    let (name, region) = (&options.table, options.region.as_ref().map(|region| format!(" --region {region}")));
+    let what = format!(
+        "table {name} is at its minimum capacity, {read} read and {write} write units; after a failover all agents \
+         reconnect at once{scaling}"
+    );
+    let advice = format!(
+        "raise it first: `aws dynamodb update-table{} --table-name {name} --provisioned-throughput \
+         ReadCapacityUnits={},WriteCapacityUnits={}`",
+        region.unwrap_or_default(),
+        most("read_max_capacity", read),
+        most("write_max_capacity", write)
+    );
+    (read <= least("read_min_capacity") || write <= least("write_min_capacity")).then(|| Finding::warning(what, advice))
 }

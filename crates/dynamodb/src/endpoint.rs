@@ -97,7 +97,7 @@ impl Inspect for TableInspector {
     fn server_findings<'a>(&'a self, storage: &'a Value) -> Fut<'a, Vec<Finding>> {
         Box::pin(async {
             let found = describe::describe(&self.access, self.access.table()).await?;
-            Ok(Vec::from_iter(found.and_then(|table| check::server_capacity(self.access.table(), &table, storage))))
+            Ok(Vec::from_iter(found.and_then(|table| check::server_capacity(self.access.options(), &table, storage))))
         })
     }
 

@@ -204,11 +204,7 @@ fn auto_scaling(keys: &Section<'_>, options: &Options) -> Result<(Option<i64>, O
                     `aws application-autoscaling`";
         return Err(keys.wrong("auto_scaling", what));
     }
-    keys.context.note(
-        keys.line_of("auto_scaling"),
-        "`auto_scaling` is left to Teleport, which sets it whenever it opens the table; a table that driftless \
-         creates starts with the minimum capacity",
-    );
+
     // Teleport treats 0 as not set.
     let least = |key| Ok::<_, Error>(keys.number(key, 0, 1_000_000)?.filter(|units| *units > 0));
     Ok((least("read_min_capacity")?, least("write_min_capacity")?))

@@ -178,7 +178,9 @@ From then on, `run` with the same file follows the live backend. If it is interr
     #[command(
         after_help = "Copies the destination into a temporary SQLite backend in `state_dir`, and starts your own \
                             `teleport` on it. That server listens only on 127.0.0.1, and cannot act on other systems, \
-                            because it gets no integrations. Lets it sign certificates with `tctl`, restarts it, compares its pins with those that the pipeline first saw, and removes everything. Only reads the destination, so you need not \
+                            because it gets no integrations. Lets it sign certificates with `tctl`, restarts it, \
+                            compares its pins with those that the pipeline first saw, and removes everything. Only \
+                            reads the destination, so you need not \
                             stop `run`. Exit code 1 if the rehearsal fails."
     )]
     Drill(Drill),

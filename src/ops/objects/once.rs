@@ -179,6 +179,7 @@ pub(crate) async fn promote(route: &ObjectRoute, answer: &Result<()>, is_used: b
     let mut receipt = Receipt {
         pipeline: name.clone(),
         promoted: !dry_run,
+        failback: route.pipeline.is_reversed,
         source_used: is_used && answer.is_ok(),
         ..Receipt::default()
     };
@@ -209,7 +210,9 @@ pub(crate) async fn promote(route: &ObjectRoute, answer: &Result<()>, is_used: b
         receipt.warnings.push(what.to_owned());
     }
     if !is_whole && !dry_run {
-        receipt.warnings.push(format!("`driftless failback` copies the rest, and so does `driftless clone -p {name}`"));
+        receipt
+            .warnings
+            .push(format!("to fetch missing objects later: `driftless failback`, or `driftless clone -p {name}`"));
     }
     receipt.seconds = begun.elapsed().as_secs_f64();
     receipt

@@ -84,11 +84,11 @@ impl Replica {
             one.judge(config, is_lost, &mut receipt).await?;
         }
         if observed[0].seen.record.is_some() {
-            // No record is empty, so this changes nothing. It fails if driftless may not write one.
-            control.swap(Some(""), "").await?;
+            control.check_writable().await?;
         }
-        let complete = if receipt.source_used { Some(wall_clock()) } else { complete_until(&observed).await? };
-        receipt.set_complete(complete);
+        let (complete, is_estimate) =
+            if receipt.source_used { (Some(wall_clock()), false) } else { complete_until(&observed).await? };
+        receipt.set_complete(complete, is_estimate);
         receipt.seconds = begun.elapsed().as_secs_f64();
         let is_current = observed.iter().all(|one| one.view.consistent);
         Ok(Self { slices: slices.to_vec(), receipt, is_current, has_topic: probed.has_topic })
@@ -105,8 +105,10 @@ impl Replica {
         facts.extend(source::objection(receipt.source, receipt.source_detail.as_deref()));
         if !receipt.servers.is_empty() {
             facts.push(Fact::ServersRunning(format!(
-"an auth server may still write to the source: {}; stop it there with `systemctl disable --now teleport`", receipt.servers.join(", ")
-)));
+                "an auth server may still write to the source: {}; stop it there with \
+                 `systemctl disable --now teleport`",
+                receipt.servers.join(", ")
+            )));
         }
         let source_lost = confirmed.source_lost && !receipt.source_used;
         admit(&format!("promote {}", receipt.pipeline), facts, Permissions { source_lost, ..confirmed })
@@ -246,17 +248,20 @@ fn check_filters(pipeline: &Pipeline, receipt: &mut Receipt) {
     }
 }
 
-/// Returns the time up to which the replica has every change of a lost source, or `None` if it is unknown. The time
-/// comes from the process that ran on this machine, or else from the newest heartbeat in the replica.
-async fn complete_until(observed: &[Observed]) -> Result<Option<Micros>> {
+/// Returns the time up to which the replica has every change of a lost source, if it is known, and whether that is an
+/// estimate. It is exact if this machine has run all partitions. If it has run none, the newest heartbeat in the
+/// replica gives the time.
+async fn complete_until(observed: &[Observed]) -> Result<(Option<Micros>, bool)> {
     let known = observed.iter().filter_map(|Observed { route, seen, .. }| {
         let is_ours = owner::peek(&route.local).as_ref() == Some(&seen.record.as_ref()?.owner);
         route.local.complete().filter(|_| is_ours)
     });
-    match (known.min(), observed[0].route.guard()) {
-        (None, Some(guard)) => guard.last_heartbeat().await,
-        (known, _) => Ok(known),
-    }
+    let known: Vec<_> = known.collect();
+    let at = match (known.iter().min(), observed[0].route.guard()) {
+        (None, Some(guard)) => guard.last_heartbeat().await?,
+        (at, _) => at.copied(),
+    };
+    Ok((at, known.len() < observed.len()))
 }
 
 /// Promotes `replicas`, which [`Replica::admit`] has let pass. Calls `done` with each receipt.

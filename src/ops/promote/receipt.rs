@@ -69,6 +69,8 @@ pub struct Receipt {
     pub data_at_risk_seconds: Option<f64>,
     /// The copy has every change of the source up to this time; null if that is unknown.
     pub last_change: Option<String>,
+    /// Whether these two are estimates, because this machine has not followed all of the source.
+    pub data_at_risk_estimated: bool,
     /// What the copy holds.
     #[serde(flatten)]
     pub contents: Contents,
@@ -120,7 +122,8 @@ impl Receipt {
     }
 
     /// Says up to which time the replica has every change.
-    pub(super) fn set_complete(&mut self, complete: Option<Micros>) {
+    pub(super) fn set_complete(&mut self, complete: Option<Micros>, is_estimate: bool) {
+        self.data_at_risk_estimated = is_estimate && complete.is_some();
         let age = |complete: Micros| if self.source_used { 0.0 } else { (wall_clock() - complete).max(0) as f64 / 1e6 };
         (self.data_at_risk_seconds, self.last_change) = (complete.map(age), complete.map(time));
     }

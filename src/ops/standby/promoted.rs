@@ -26,7 +26,8 @@ use crate::ops::route::Route;
 const HOOK: Duration = Duration::from_secs(300);
 pub(super) const SHELL: &str = "/bin/sh";
 /// Why no auth server appears, nearly always.
-const CAUSES: &str = "the usual causes are a wrong address in its `storage` (it then starts a new, empty cluster elsewhere: stop it) and missing permissions (see its log, and `driftless check --print-iam`)";
+const CAUSES: &str = "the usual causes are a wrong address in its `storage` (it then starts a new, empty \
+    cluster elsewhere: stop it) and missing permissions (see its log, and `driftless check --print-iam`)";
 
 /// The destinations that a [`crate::Failover`] has made live.
 pub struct Promoted {

@@ -47,10 +47,16 @@ pub(super) fn all(config: &Config, receipt: &Receipt, roles: &[WritingRole]) -> 
     }
     all.extend(start(config, receipt));
     all.extend(host.and_then(|host| rotation(host, remove_proc)));
-    all.push(step(match receipt.source_used {
-true => "Stop the old proxies, because agents stay attached to them.",
-false => "As soon as you reach the old auth servers and proxies, stop and disable them. Agents stay attached to those proxies.",
-}, []));
+    all.push(step(
+        match receipt.source_used {
+            true => "Stop the old proxies, because agents stay attached to them.",
+            false => {
+                "As soon as you reach the old auth servers and proxies, stop and disable them. Agents stay \
+                 attached to those proxies."
+            }
+        },
+        [],
+    ));
     if config.standby.on_promote.is_none() {
         all.push(step("Point the cluster's public name, and its wildcard, to the new proxies.", []));
     }
@@ -61,7 +67,11 @@ false => "As soon as you reach the old auth servers and proxies, stop and disabl
         ));
     }
     all.extend(freeze(config.standby.operator_role.as_deref(), roles, receipt.failback));
-    all.push(step("Nothing replicates the cluster now. When the old backend answers, make it the replica, with the same file: `driftless failback`.", []));
+    all.push(step(
+        "Nothing replicates the cluster now. When the old backend answers, make it the replica, with the same \
+         file: `driftless failback`.",
+        [],
+    ));
     all
 }
 

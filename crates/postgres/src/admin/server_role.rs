@@ -13,8 +13,10 @@ pub(crate) async fn findings(
     options: &Options,
     storage: &serde_json::Value,
 ) -> Result<Vec<Finding>> {
-    const SQL: &str = "select pg_catalog.bool_and(pg_catalog.has_table_privilege(r.oid, pg_catalog.to_regclass($2), p)) is not false, \
-        r.rolsuper or r.rolreplication or pg_catalog.pg_has_role(r.oid, pg_catalog.to_regrole('rds_replication'), 'member') is true \
+    const SQL: &str = "select pg_catalog.bool_and(pg_catalog.has_table_privilege(r.oid, \
+        pg_catalog.to_regclass($2), p)) is not false, \
+        r.rolsuper or r.rolreplication \
+        or pg_catalog.pg_has_role(r.oid, pg_catalog.to_regrole('rds_replication'), 'member') is true \
         from pg_catalog.pg_roles r, pg_catalog.unnest(array['select', 'insert', 'delete']) p \
         where r.rolname::pg_catalog.text = $1 group by r.oid, r.rolsuper, r.rolreplication";
     let pairs = storage["conn_string"].as_str().and_then(|text| text::read(text).ok()).unwrap_or_default();

@@ -113,7 +113,11 @@ impl<'a> Draft<'a> {
             self.set_value(&["aws", key], &value.into(), false)?;
         }
         let Some(image) = gate_image else {
-            self.notes.push("it has no gate, so install it only after `promote`; with `--gate-image`, its auth servers wait for that".into());
+            self.notes.push(
+                "it has no gate, so install it only after `promote`; with `--gate-image`, its auth \
+                 servers wait for that"
+                    .into(),
+            );
             return Ok(());
         };
         let gate = [
@@ -252,7 +256,11 @@ impl<'a> Draft<'a> {
             }
         }
         if key_store.is_object() {
-            self.notes.push("`ca_key_params` keeps private keys outside the backend, where driftless cannot copy them; after the initial snapshot, `check` says whether the standby can use them".into());
+            self.notes.push(
+                "`ca_key_params` keeps private keys outside the backend, where driftless cannot copy them; \
+                 after the initial snapshot, `check` says whether the standby can use them"
+                    .into(),
+            );
         }
         let old = self.cluster.region.as_deref().filter(|old| self.region.as_deref().is_some_and(|new| new != *old));
         for (index, line) in self.text.lines().enumerate().filter(|(_, line)| !line.trim_start().starts_with('#')) {

@@ -28,7 +28,8 @@ impl Review<'_> {
         let unset = |store: &str, name: &str| {
             Finding::error(
                 format!("their keys are in {store}, and driftless knows of no `ca_key_params.{name}` of the standby"),
-                "name the standby's teleport.yaml or Helm values in `standby: { config: FILE }`, and set that key there",
+                "name the standby's teleport.yaml or Helm values in `standby: { config: FILE }`, and set \
+                 that key there",
             )
         };
         Some(match key {
@@ -40,7 +41,8 @@ impl Review<'_> {
                 match (regions.find(|region| *region != home), configured) {
                     (Some(region), _) if !arn.contains(":key/mrk-") => Finding::error(
                         format!("KMS key {arn} works only in {home}, and the standby is in {region}"),
-                        "turn on `multi_region` in `ca_key_params.aws_kms` of the cluster, and rotate these authorities",
+                        "turn on `multi_region` in `ca_key_params.aws_kms` of the cluster, and rotate \
+                         these authorities",
                     ),
                     (_, None) => unset("AWS KMS", "aws_kms"),
                     (Some(region), Some(configured)) if configured == home => Finding::error(
