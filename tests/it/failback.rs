@@ -1,7 +1,7 @@
 //! `failback`: one file serves both directions, on every machine.
 
 use driftless_testkit::program::Site;
-use driftless_testkit::teleport::{Item, PgDb, assert_same, now_us};
+use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, now_us};
 use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{boto, etcd, pg};
 use serde_json::json;
@@ -161,4 +161,43 @@ fn another_cluster_in_the_old_backend_is_replaced_on_request() {
 fn other_name() -> Item {
     let spec = json!({"cluster_name": "example.com", "cluster_id": "0b7f6f0e-5a43-4c0a-9d55-3f1e7c2a9b10"});
     item("/cluster_configuration/name", &json!({ "spec": spec }))
+}
+
+/// Runs the commands of docs/failover.md at a terminal that answers `y`, and expects the output that it shows.
+#[test]
+#[ignore = "make test-long"]
+fn the_runbook_works_as_it_is_written() {
+    const RUNBOOK: &str = include_str!("../../docs/failover.md");
+    const TERMINAL: &str = "import os, subprocess, sys; ours, its = os.openpty(); os.write(ours, b'y\\n'); \
+        sys.exit(subprocess.call(sys.argv[1:], stdin=its))";
+    let commands = RUNBOOK.lines().filter_map(|line| line.trim().strip_prefix("driftless ")?.split_once(" -c "));
+    let [(promote, _), (failback, _), (again, _)] = commands.collect::<Vec<_>>()[..] else {
+        panic!("it has other commands")
+    };
+    let (mut site, old, new) = cloned("state", &[], "");
+    site.start_within(["python3", "-c", TERMINAL].map(String::from).into());
+    let fail_over = |to: &SqliteDb, server| {
+        let (from, running) = (site.log().len(), site.start(promote, &[]));
+        site.wait("the steps are printed", PATIENCE, || site.log()[from..].contains("Next:"));
+        to.put(&heartbeat(server));
+        assert!(running.ended(PATIENCE).success() && site.log()[from..].contains("[y/N]"), "{}", site.log());
+    };
+    for (key, kind) in [("/locks/late", "lock"), ("/roles/late/params", "role")] {
+        old.put(&item(key, &resource(kind, "late").parse().unwrap()));
+    }
+    let away = site.folder().join("away");
+    std::fs::rename(&old.folder, &away).unwrap();
+    fail_over(&new, "auth-b");
+    std::fs::rename(&away, &old.folder).unwrap();
+    assert_says(&site.run(failback, &[]), 0, &[]);
+    fail_over(&old, "auth-a");
+    assert_says(&site.run(again, &[]), 0, &[]);
+
+    assert_same(&old.dump(now_us()), &new.dump(now_us()));
+    let log = site.log();
+    let shown = RUNBOOK.split("```").filter_map(|block| block.strip_prefix("text"));
+    for part in shown.flat_map(|block| block.split(['…', '\n'])).flat_map(|part| part.split("/var/lib/driftless")) {
+        assert!(log.contains(part.trim()), "{part} is not in {log}");
+    }
+    assert!(!log.contains("without an event"), "{log}");
 }

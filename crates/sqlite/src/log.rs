@@ -233,6 +233,7 @@ mod tests {
             next: rows.iter().map(|row| row.0).find(|id| *id > from.id),
             counter: 9,
             counts: false,
+            control_commit: None,
             now,
         }
     }

@@ -308,7 +308,7 @@ macro_rules! pairs {
 pairs! {
     pick(Size { items: 50, rounds: 2, etcd: Release::Old }, FULL);
     sqlite_and_postgresql: "sqlite", "postgresql";
-    etcd_and_dynamodb: "etcd", "dynamodb";
+    #[ignore = "make test-long"] etcd_and_dynamodb: "etcd", "dynamodb";
 }
 
 pairs! {

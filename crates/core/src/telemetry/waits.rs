@@ -82,8 +82,8 @@ impl Drop for Waiting {
     fn drop(&mut self) {
         let ended = lock().open.remove(&self.0);
         if let Some(Wait { pipeline, what, since, logged: Some(_), .. }) = ended {
-            let (pipeline, seconds) = (pipeline.unwrap_or_default(), since.elapsed().as_secs());
-            tracing::info!(pipeline = &*pipeline, seconds, "no longer waiting for {what}");
+            let (pipeline, seconds) = (pipeline.as_deref(), since.elapsed().as_secs());
+            tracing::info!(pipeline, seconds, "no longer waiting for {what}");
         }
     }
 }
@@ -125,8 +125,8 @@ fn log_due_waits(now: Instant) {
             continue;
         }
         wait.logged = Some(lasted);
-        let (pipeline, seconds) = (pipeline.unwrap_or_default(), lasted.as_secs());
-        tracing::warn!(pipeline = &*pipeline, seconds, "still waiting for {}", wait.what);
+        let (pipeline, seconds) = (pipeline.as_deref(), lasted.as_secs());
+        tracing::warn!(pipeline, seconds, "still waiting for {}", wait.what);
     }
 }
 
