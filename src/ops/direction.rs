@@ -62,10 +62,13 @@ pub(super) fn origin<'c>(config: &'c Config, pipeline: &'c Pipeline) -> Result<&
     }
     let capture =
         config.pipelines.iter().chain(&config.unselected).find(|other| other.dst.same_store(&*pipeline.src).is_some());
-    capture.ok_or_else(|| Error::config(format!(
-"cannot reverse {}: this file does not say which backend fills its topic; add the pipeline of the capture to it, and \
- choose what `run` runs with `-p`", Slice::pipeline(&pipeline.name)
-)))
+    capture.ok_or_else(|| {
+        Error::config(format!(
+            "cannot reverse {}: this file does not say which backend fills its topic; add the pipeline of the capture \
+             to it, and choose what `run` runs with `-p`",
+            Slice::pipeline(&pipeline.name)
+        ))
+    })
 }
 
 /// Returns the pipeline that copies the replica of `pipeline` back. It leaves out a topic, which may be lost too.

@@ -345,10 +345,13 @@ fn unusable(contents: &Contents) -> Option<String> {
 /// Reports the authorities that are not those which the pipeline first saw, nor their successors by a rotation.
 fn other_pins(state: &Local, contents: &Contents) -> Option<String> {
     let kinds = contents.replaced_since(&pins::known(state)?).join(", ");
-    (!kinds.is_empty()).then(|| format!(
-"these authorities are not those that the pipeline first saw, and no rotation explains it: {kinds}; if you have \
- replaced them on purpose, remove {}", state.file(pins::PINS).display()
-))
+    (!kinds.is_empty()).then(|| {
+        format!(
+            "these authorities are not those that the pipeline first saw, and no rotation explains it: {kinds}; if you \
+             have replaced them on purpose, remove {}",
+            state.file(pins::PINS).display()
+        )
+    })
 }
 
 /// Compares the cluster before (`copy`) and after (`running`) the server's start. Returns one sentence per difference.

@@ -156,7 +156,7 @@ async fn is_as_promoted(config: &Config, route: &Route) -> Result<bool> {
     };
     let (contents, promotion) = tokio::try_join!(read_authorities(&**store, &*live.codecs[0]), side.promotion())?;
     let promoted = promotion.and_then(|promotion| promotion.cluster);
-    Ok(contents.refusals().is_empty() && contents.id.is_none_or(|id| Some(id.to_string()) == promoted))
+    Ok(contents.refusals().is_empty() && contents.id.is_some_and(|id| Some(id.to_string()) == promoted))
 }
 
 /// Fails if `route` applies a topic that is far behind the live backend.

@@ -76,8 +76,8 @@ impl OpenJob {
                 Sides::Rows(route) => {
                     let watch = Box::pin(pins::watch(&route, self.status.clone()));
                     tokio::select! {
-                    ended = Box::pin(whenever_assigned(config, *route, self.status.clone(), stop)) => ended,
-                    never = watch => match never {},
+                        ended = Box::pin(whenever_assigned(config, *route, self.status.clone(), stop)) => ended,
+                        never = watch => match never {},
                     }
                 }
                 Sides::Objects(route, announcer) => {
@@ -349,15 +349,15 @@ async fn saving_progress<T>(route: &Route, status: &StatusHandle, pipeline: impl
         }
     };
     tokio::select! {
-            biased;
-            result = pipeline => {
-    let status = status.get();
+        biased;
+        result = pipeline => {
+            let status = status.get();
             let is_whole = status.is_settled && was_consistent(&status.frontier);
             status.complete.filter(|_| is_whole).inspect(|at| route.local.save_complete(*at));
-    result
-    }
-    never = note => never,
+            result
         }
+        never = note => never,
+    }
 }
 
 /// Asks both sides for their identity.

@@ -326,6 +326,21 @@ mod tests {
     }
 
     #[test]
+    fn the_control_record_explains_one_commit_once() {
+        let cursor = LogPosition { seen: Some(SeenEnd { at: T, counter: 5, first: Some(120) }), ..cursor(120, T) };
+        let changed = |(counter, before)| {
+            let look = LogState {
+                counter,
+                counts: true,
+                control_commit: Some(before),
+                ..look(&cursor, &[(120, T)], T + MINUTE)
+            };
+            is_changed_by_hand(&cursor, &look)
+        };
+        assert_eq!([(6, 5), (7, 5), (6, 4)].map(changed), [false, true, true]);
+    }
+
+    #[test]
     fn unexplained_commit_counts_as_a_manual_change() {
         let changed = |first, rows: &[(u64, i128)], commits: u32, counts| {
             let cursor = LogPosition { seen: Some(SeenEnd { at: T, counter: 5, first }), ..cursor(120, T) };

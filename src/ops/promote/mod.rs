@@ -198,9 +198,10 @@ impl Observed {
             let frontier = seen.record.as_ref().map(PipelineRecord::frontier).unwrap_or_default();
             if let Some(folder) = shared::turned_off_ahead(config, &route.pipeline, &frontier) {
                 refusals.push(format!(
-"the journal {} is turned off, and is ahead of the replica; set `enabled: true` in `journal` to apply its changes, or \
- rename that folder to do without them", folder.display()
-));
+                    "the journal {} is turned off, and is ahead of the replica; set `enabled: true` in `journal` to \
+                     apply its changes, or rename that folder to do without them",
+                    folder.display()
+                ));
             }
             receipt.warnings.extend(route.local.differences(&route.sides()));
         }

@@ -40,10 +40,13 @@ pub(super) fn all(config: &Config, receipt: &Receipt, roles: &[WritingRole]) -> 
         .and_then(|host| host.rotated_at)
         .filter(|at| at.as_second() > 0)
     {
-        all.push(step(format!(
-"Only on an auth server that last ran before {at:.0}, when the host authority was rotated, remove `proc` in its \
- `data_dir`. Never do that on a separate proxy:"
-), remove_proc.clone()));
+        all.push(step(
+            format!(
+                "Only on an auth server that last ran before {at:.0}, when the host authority was rotated, remove \
+                 `proc` in its `data_dir`. Never do that on a separate proxy:"
+            ),
+            remove_proc.clone(),
+        ));
     }
     all.extend(start(config, receipt));
     all.extend(host.and_then(|host| rotation(host, remove_proc)));

@@ -193,13 +193,12 @@ async fn run(shared: Arc<SlotWatchState>) {
                 let pipeline = &shared.options.pipeline;
                 // Log this only once, even if the source is away for an hour.
                 if !std::mem::replace(&mut failing, true) {
+                    let pause = shared.options.timing.periods.slot.as_secs_f64();
                     tracing::warn!(
-                                           pipeline,
-                                           %error,
-                                           "could not check the slot and the tables of the source; trying again every \
-                                            {} s",
-                    shared.options.timing.periods.slot.as_secs_f64()
-                                       );
+                        pipeline,
+                        %error,
+                        "could not check the slot and the tables of the source; trying again every {pause} s"
+                    );
                 }
             }
         }

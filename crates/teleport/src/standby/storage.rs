@@ -37,9 +37,10 @@ impl Review<'_> {
             && next < now
         {
             all.push(Finding::error(
-format!("the standby would delete audit events after {next}, and the cluster keeps them {now}"),
-"set `retention_period` in its `storage` (DynamoDB), or after the `#` of its `audit_events_uri` (PostgreSQL)",
-));
+                format!("the standby would delete audit events after {next}, and the cluster keeps them {now}"),
+                "set `retention_period` in its `storage` (DynamoDB), or after the `#` of its `audit_events_uri` \
+                 (PostgreSQL)",
+            ));
         }
         let (now, next) = (&self.settings.get(AUDIT)["spec"], &file.config["teleport"]["storage"]);
         let has_table = file.audit.iter().chain([&file.state]).any(|store| matches!(store, Store::DynamoDb(_)));
