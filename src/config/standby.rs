@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use driftless_core::error::Result;
+use driftless_core::model::Finding;
 use driftless_core::yaml::{Secret, Section};
 use driftless_teleport::standby::Standby;
 
@@ -14,7 +15,7 @@ pub struct StandbyConfig {
     /// What is known of the standby's auth servers.
     pub servers: Standby,
     /// Why `file` could not be read. Only commands that need it say so: `run` may lack the right to read it.
-    pub(crate) unreadable: Option<String>,
+    pub(crate) unreadable: Option<Finding>,
     /// The role that a change freeze leaves unlocked.
     pub operator_role: Option<String>,
     /// A shell command that gets the receipt on its standard input.
@@ -30,9 +31,17 @@ pub(super) fn read(top: &Section<'_>) -> Result<StandbyConfig> {
     standby.file = keys.text("config")?.map(|file| Path::new(top.context.file).with_file_name("").join(file));
     if let Some(file) = &standby.file {
         let shown = file.display().to_string();
-        let text = top.context.environment.file(file).map_err(|why| format!("cannot read {shown}: {why}"));
-        standby.unreadable =
-            text.and_then(|text| standby.servers.read(&shown, &text).map_err(|error| error.to_string())).err();
+        standby.unreadable = match top.context.environment.file(file) {
+            Ok(text) => standby
+                .servers
+                .read(&shown, &text)
+                .err()
+                .map(|error| Finding::error(format!("the standby would not start: {error}"), "correct that file")),
+            Err(why) => Some(Finding::warning(
+                format!("the standby is not checked: cannot read {shown}: {why}"),
+                "correct `config` in `standby`",
+            )),
+        };
     }
     keys.finish()?;
     Ok(standby)

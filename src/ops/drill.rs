@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Layout, Micros};
+use driftless_core::model::{Layout, Level, Micros};
 use driftless_core::timing::wall_clock;
 use driftless_engine::status::StatusHandle;
 use driftless_teleport::cluster::{self, Contents};
@@ -115,7 +115,7 @@ pub(crate) async fn drill(
         problems: refusals
             .into_iter()
             .chain(standby_errors)
-            .chain(config.standby.unreadable.clone())
+            .chain(config.standby.unreadable.iter().filter(|one| one.level != Level::Error).map(|one| one.what.clone()))
             .chain(unusable(&contents))
             .chain(other_pins(&state, &contents))
             .collect(),

@@ -228,3 +228,22 @@ fn times_of_teleport_19_are_read_and_the_old_form_is_written() {
     site.until_caught_up(PATIENCE);
     assert_eq!(sink.query("select expires from kv where expires is not null"), "2096-04-01 12:10:30.12+00:00");
 }
+
+#[test]
+fn a_file_with_one_key_would_discard_what_tctl_has_set() {
+    let spec = json!({"second_factor": "webauthn", "locking_mode": "strict", "allow_passwordless": false});
+    let dynamic = json!({"metadata": {"labels": {"teleport.dev/origin": "dynamic"}}, "spec": spec});
+    let audit = from_file("/cluster_configuration/audit", &json!({"audit_sessions_uri": "s3://tapes"}));
+    let (site, ..) = cloned("dynamic", &[item("/authentication/preference/general", &dynamic), audit], STANDBY);
+    configure(&site, "audit_sessions_uri: 's3://tapes'", "");
+    assert_says(&site.run("check", &[]), 0, &["keeps the recordings where the cluster does"]);
+    for (file, found) in [
+        ("auth_service: {authentication: {type: local}}\n---\n", &["from webauthn", "from strict", "passwordless"][..]),
+        ("clusterName: example.com\nteleportConfig: {teleport: {data_dir: /mnt}}", &["from webauthn", "no volume"]),
+        ("auth_service: {enabled: Nope}", &["is not enabled"]),
+        ("teleport: [", &["would not start"]),
+    ] {
+        std::fs::write(site.folder().join("standby.yaml"), file).unwrap();
+        assert_says(&site.run("check", &[]), 1, found);
+    }
+}

@@ -43,7 +43,7 @@ pub(crate) fn log_state(view: &View<'_>, cursor: &LogPosition, now: i128) -> Res
         || match is_true("select exists (select 1 from sqlite_master where name = 'driftless_control')")? {
             true => view
                 .connection
-                .prepare_cached("select max(counter) from driftless_control")?
+                .prepare_cached("select max(rowid) from driftless_control")?
                 .query_row([], |row| row.get(0)),
             false => Ok(None),
         };

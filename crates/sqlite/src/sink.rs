@@ -110,7 +110,9 @@ impl ControlStore for SqliteSink {
 
     fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool> {
         const ATTEMPT: &str = "write the control record";
-        const CREATE: &str = "create table if not exists driftless_control (id integer primary key, record text not null, counter integer)";
+        const CREATE: &str =
+            "create table if not exists driftless_control (counter integer primary key, record text not null);
+            delete from driftless_control";
         let (options, seen, new) = (Arc::clone(&self.options), seen.map(str::to_owned), new.to_owned());
         Box::pin(blocking(move || {
             let failed = |error| fault(ATTEMPT, error);
@@ -125,7 +127,9 @@ impl ControlStore for SqliteSink {
             let counter =
                 reader.as_ref().map(|reader| reader.read(ATTEMPT, |view| Ok(view.inside.counter()))).transpose()?;
             transaction.execute_batch(CREATE).map_err(failed)?;
-            transaction.execute("replace into driftless_control values (1, ?1, ?2)", (new, counter)).map_err(failed)?;
+            transaction
+                .execute("insert into driftless_control values (?1, ?2)", (counter.unwrap_or(0), new))
+                .map_err(failed)?;
             transaction.commit().map(|()| true).map_err(failed)
         }))
     }

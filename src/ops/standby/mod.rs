@@ -62,9 +62,7 @@ pub(crate) async fn review(config: &Config, route: &Route) -> Result<Reviewed> {
         findings.extend(
             Review { standby, contents: &contents, settings: &settings, source: &source, replica: &replica }.findings(),
         );
-        findings.extend(config.standby.unreadable.iter().map(|why| {
-            Finding::warning(format!("the standby is not checked: {why}"), "correct `config` in `standby`")
-        }));
+        findings.extend(config.standby.unreadable.clone());
         findings.extend(config.pipelines.iter().filter_map(|one| shorter_retention(one, &settings)));
         if standby.version.is_none()
             && standby.chart().is_none()

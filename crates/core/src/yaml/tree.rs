@@ -116,7 +116,8 @@ fn sentence(error: &YamlError) -> String {
         }
         YamlError::DuplicateMappingKey { .. } => "a key is set twice; remove one of the two".into(),
         YamlError::MultipleDocuments { .. } => {
-            "a second YAML document begins; write several pipelines as a list under `pipelines`".into()
+            "a second YAML document begins; keep only one, and write several pipelines as a list under `pipelines`"
+                .into()
         }
         YamlError::ExternalMessage { msg, .. } => format!("not valid YAML: {msg}"),
         YamlError::InvalidUtf8Input => "not valid YAML: the file is not UTF-8".into(),

@@ -45,9 +45,16 @@ pub fn policy(side: &Settings, user: User) -> Option<Value> {
         allow(objects, [&["GetObject", "GetObjectVersion"], of_objects].concat()),
     ];
     if let Some(key) = &bucket.kms_key {
-        let key = if key.starts_with("arn:") { key.clone() } else { format!("arn:*:kms:*:*:key/{key}") };
         let actions = if user == User::Reader { &["kms:Decrypt"][..] } else { &["kms:Decrypt", "kms:GenerateDataKey"] };
-        statements.push(json!({"Effect": "Allow", "Action": actions, "Resource": key}));
+        let mut statement = json!({"Effect": "Allow", "Action": actions, "Resource": key});
+        if let Some(at) = key.find("alias/") {
+            // In `Resource`, an alias does not stand for its key.
+            statement["Resource"] = "arn:*:kms:*:*:key/*".into();
+            statement["Condition"] = json!({"ForAnyValue:StringEquals": {"kms:ResourceAliases": key[at..]}});
+        } else if !key.starts_with("arn:") {
+            statement["Resource"] = format!("arn:*:kms:*:*:key/{key}").into();
+        }
+        statements.push(statement);
     }
     Some(json!({"Version": "2012-10-17", "Statement": statements}))
 }

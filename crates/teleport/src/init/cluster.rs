@@ -1,5 +1,7 @@
 //! Finds the three backends of a cluster in its `teleport.yaml`, with Teleport's defaults for missing keys.
 
+use std::path::Path;
+
 use driftless_core::error::{Error, Result};
 use driftless_core::yaml::tree::{self, shown};
 
@@ -22,6 +24,9 @@ pub(crate) struct Cluster {
     pub(crate) chart: Option<Chart>,
 }
 
+/// The words that Teleport reads as true, in any case.
+pub(crate) const YES: [&str; 6] = ["yes", "yeah", "y", "true", "1", "on"];
+
 /// The values of the chart `teleport-cluster`.
 pub(crate) struct Chart {
     /// The values as the auth servers see them.
@@ -33,7 +38,7 @@ pub(crate) struct Chart {
 impl Cluster {
     /// Reads a `teleport.yaml` or Helm values. If `format` is given, the text must have that format.
     pub(crate) fn parse(file: &str, text: &str, format: Option<Input>) -> Result<Self> {
-        let top = Keys::of(&tree::parse(file, text)?.value).unwrap_or_default();
+        let top = Keys::of(&tree::parse(file, without_empty_end(text))?.value).unwrap_or_default();
         let (values, wrapper) = helm::values(&top).unzip();
         let is_values = values.is_some();
         let is_config = !is_values && (top.has("teleport") || top.has("auth_service"));
@@ -73,6 +78,14 @@ impl Cluster {
         }
     }
 
+    /// Returns the folder of the state, if the pods of a chart have no volume there.
+    pub(crate) fn unmounted_state(&self) -> Option<String> {
+        let (Some(chart), Store::Sqlite(keys)) = (&self.chart, &self.state) else { return None };
+        let mounts = chart.values["extraVolumeMounts"].as_array().into_iter().flatten();
+        let mut mounts = mounts.filter_map(|one| one["mountPath"].as_str()).chain(["/var/lib/teleport"]);
+        keys.str("path").filter(|path| !mounts.any(|mount| Path::new(path).starts_with(mount))).map(str::to_owned)
+    }
+
     /// Reads the keys of a `teleport.yaml`.
     fn read(config: &Keys) -> Result<Self> {
         let teleport = config.section("teleport")?;
@@ -106,9 +119,16 @@ impl Cluster {
 /// Reads a `teleport.yaml`. Fails for the file of an agent or a proxy, which names no backend of the cluster.
 fn auth_server(top: &Keys) -> Result<Cluster> {
     let auth = top.section("auth_service")?;
-    let is_off = auth.get("enabled").is_none() || matches!(auth.str("enabled"), Some("no" | "false" | "off"));
+    let is_off = auth.get("enabled").is_none()
+        || auth.str("enabled").is_some_and(|word| !YES.contains(&word.to_lowercase().as_str()));
     if auth.has("enabled") && is_off {
         return Err(Error::config("`auth_service` is not enabled; use the teleport.yaml of an auth server"));
     }
     Cluster::read(top)
+}
+
+/// Removes an empty last document, which Teleport and Helm ignore.
+pub(super) fn without_empty_end(text: &str) -> &str {
+    let is_empty = |rest: &str| rest.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#'));
+    text.rsplit_once("\n---").filter(|(_, rest)| is_empty(rest)).map_or(text, |(first, _)| &text[..=first.len()])
 }

@@ -19,7 +19,7 @@ const AUTO_SCALING: [(&str, &str); 6] = [
 ];
 
 /// The values that become keys of `auth_service:`.
-const AUTH_SERVICE: [(&str, &str); 10] = [
+const AUTH_SERVICE: [(&str, &str); 12] = [
     ("clusterName", "cluster_name"),
     ("sessionRecording", "session_recording"),
     ("proxyListenerMode", "proxy_listener_mode"),
@@ -29,6 +29,8 @@ const AUTH_SERVICE: [(&str, &str); 10] = [
     ("authenticationSecondFactor.secondFactor", "authentication.second_factor"),
     ("authentication.secondFactors", "authentication.second_factors"),
     ("authentication.localAuth", "authentication.local_auth"),
+    ("authentication.lockingMode", "authentication.locking_mode"),
+    ("authentication.passwordless", "authentication.passwordless"),
     ("authentication.connectorName", "authentication.connector_name"),
 ];
 

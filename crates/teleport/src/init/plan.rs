@@ -43,9 +43,18 @@ impl Pipeline {
     fn check_login(&self) -> Result<()> {
         const CLOUD_SQL: Option<&str> = Some("gcp-cloudsql");
         let Store::Postgres(dst) = &self.dst else { return Ok(()) };
-        let is_unsaid =
-            !dst.has("auth_mode") && matches!(&self.src, Store::Postgres(src) if src.str("auth_mode") == CLOUD_SQL);
-        if is_unsaid || (dst.str("auth_mode") == CLOUD_SQL && dst.get("gcp_connection_name").is_none()) {
+        let unsaid = match &self.src {
+            Store::Postgres(src) if !dst.has("auth_mode") => src.str("auth_mode"),
+            _ => None,
+        };
+        if unsaid == Some("azure") {
+            return Err(Error::config(format!(
+                "cannot use `{}`: the cluster logs in through Azure; end the URI with `#auth_mode=azure`, or with \
+                 `#auth_mode=` for a password",
+                self.part.option()
+            )));
+        }
+        if unsaid == CLOUD_SQL || (dst.str("auth_mode") == CLOUD_SQL && dst.get("gcp_connection_name").is_none()) {
             return Err(Error::config(format!(
                 "cannot use `{}`: Teleport finds Cloud SQL by its connection name; end the URI with \
                  `#auth_mode=gcp-cloudsql&gcp_connection_name=PROJECT:REGION:INSTANCE`, or with `#auth_mode=` for a \

@@ -5,14 +5,15 @@ use driftless_core::model::Retention;
 use driftless_core::yaml::{edit, tree};
 use serde_json::{Value, json};
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, without_empty_end};
 use super::plan::Plan;
 use super::store::{RETENTION, Store, dynamodb_retention};
 use super::uri::{Uri, decode};
 
 /// The keys of `storage:` that say where a backend is, and how to log in to PostgreSQL.
-const ADDRESS: [&str; 6] = ["table_name", "conn_string", "change_feed_conn_string", "peers", "prefix", "path"];
+const ADDRESS: [&str; 6] = ["table_name", "conn_string", FEED, "peers", "prefix", "path"];
 const LOGIN: [&str; 3] = ["auth_mode", "gcp_connection_name", "gcp_ip_type"];
+const FEED: &str = "change_feed_conn_string";
 /// The keys for etcd that stay unless the destination sets them.
 const ETCD: [&str; 5] = ["tls_ca_file", "tls_cert_file", "tls_key_file", "username", "password_file"];
 
@@ -40,13 +41,17 @@ pub(super) fn write(
         Store::Objects(uri) => uri.parameters().str("region").map(str::to_owned),
         _ => None,
     });
-    let mut draft = Draft { file, text: text.to_owned(), cluster, plan, region, notes: Vec::new() };
+    let mut draft = Draft { file, text: without_empty_end(text).to_owned(), cluster, plan, region, notes: Vec::new() };
     draft.chart(gate_image)?;
     draft.data_dir()?;
     draft.state()?;
     draft.audit()?;
     draft.recordings()?;
     draft.region()?;
+    let unmounted = draft.read()?.unmounted_state();
+    draft.notes.extend(unmounted.map(|folder| {
+        format!("its pods find the replica only if you mount {folder}, with `extraVolumes` and `extraVolumeMounts`")
+    }));
     Ok((draft.text, draft.notes))
 }
 
@@ -130,7 +135,8 @@ impl<'a> Draft<'a> {
         ];
         for (key, entry) in gate {
             // A list under `auth:` replaces the one at the top, which proxies get too.
-            let all = chart.values[key].as_array().into_iter().flatten().cloned().chain([entry]).collect();
+            let others = chart.values[key].as_array().into_iter().flatten().filter(|one| one["name"] != entry["name"]);
+            let all = others.chain([&entry]).cloned().collect();
             self.text = edit::set(
                 self.file,
                 &self.text,
@@ -175,6 +181,9 @@ impl<'a> Draft<'a> {
         }
         for key in ADDRESS.into_iter().chain(LOGIN).chain(ETCD.into_iter().filter(|key| keys.has(key))) {
             self.set_storage(key, keys.json()[key].take())?;
+        }
+        if kind == "postgresql" && self.storage(FEED).is_string() && !keys.has(FEED) {
+            self.notes.push(format!("it has no `{FEED}`; add one unless the user of `conn_string` may replicate"));
         }
         Ok(())
     }

@@ -76,7 +76,8 @@ impl Standby {
     /// in Teleport's guides.
     pub fn key_policy(&self) -> Option<Value> {
         let region = self.config()["auth_service"]["ca_key_params"]["aws_kms"]["region"].as_str()?;
-        let cluster = json!({"StringLike": {"aws:ResourceTag/TeleportCluster": self.config()["auth_service"]["cluster_name"].as_str().unwrap_or("*")}});
+        let name = self.config()["auth_service"]["cluster_name"].as_str().unwrap_or("*");
+        let cluster = json!({"StringLike": {"aws:ResourceTag/TeleportCluster": name}});
         let (actions, keys) =
             (["kms:Decrypt", "kms:DescribeKey", "kms:GetPublicKey", "kms:Sign"], format!("arn:*:kms:{region}:*:key/*"));
         Some(json!({"Statement": [{"Effect": "Allow", "Action": actions, "Resource": keys, "Condition": cluster}]}))

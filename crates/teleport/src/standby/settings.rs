@@ -6,14 +6,14 @@ use driftless_core::model::{Finding, Retention};
 use serde_json::Value;
 
 use super::Review;
-use crate::init::cluster::Cluster;
+use crate::init::cluster::{Cluster, YES};
 
 const AUTHENTICATION: &str = "/authentication/preference/general";
 const RECORDING: &str = "/cluster_configuration/session_recording";
 const NETWORKING: &str = "/cluster_configuration/networking";
 
 /// Each setting's resource, its field in `spec`, its key in `auth_service`, and the values that no key stands for.
-const REPLACED: [(&str, &str, &str, &[&str]); 11] = [
+const REPLACED: [(&str, &str, &str, &[&str]); 20] = [
     (AUTHENTICATION, "type", "authentication.type", &["local"]),
     (AUTHENTICATION, "second_factor", "authentication.second_factor", &["otp"]),
     (AUTHENTICATION, "second_factors", "authentication.second_factors", &["otp"]),
@@ -22,8 +22,17 @@ const REPLACED: [(&str, &str, &str, &[&str]); 11] = [
     (AUTHENTICATION, "allow_local_auth", "authentication.local_auth", &["on"]),
     (AUTHENTICATION, "connector_name", "authentication.connector_name", &[]),
     (AUTHENTICATION, "disconnect_expired_cert", "disconnect_expired_cert", &["off"]),
+    (AUTHENTICATION, "locking_mode", "authentication.locking_mode", &["best_effort"]),
+    (AUTHENTICATION, "device_trust.mode", "authentication.device_trust.mode", &["off", "optional"]),
+    (AUTHENTICATION, "allow_passwordless", "authentication.passwordless", &["on"]),
+    (AUTHENTICATION, "allow_headless", "authentication.headless", &["on"]),
+    (AUTHENTICATION, "default_session_ttl", "authentication.default_session_ttl", &["12h0m0s", "0s"]),
+    (RECORDING, "encryption.enabled", "session_recording_config.encryption.enabled", &["off"]),
+    (RECORDING, "proxy_checks_host_keys", "proxy_checks_host_keys", &["on"]),
     (RECORDING, "mode", "session_recording", &["node"]),
     (NETWORKING, "proxy_listener_mode", "proxy_listener_mode", &["separate"]),
+    (NETWORKING, "web_idle_timeout", "web_idle_timeout", &["0s"]),
+    (NETWORKING, "tunnel_strategy.type", "tunnel_strategy.type", &["agent_mesh"]),
     (NETWORKING, "client_idle_timeout", "client_idle_timeout", &["0s"]),
 ];
 
@@ -33,29 +42,23 @@ impl Review<'_> {
         const ADVICE: &str = "copy them from the cluster's own file, or run `driftless init` again";
         let (service, cluster) = (&file.config["auth_service"], &self.contents.cluster);
         let mut changed = Vec::new();
-        for (resource, field, key, defaults) in REPLACED {
-            let resource = self.settings.get(resource);
-            let (Some(now), next) = (word(&resource["spec"], field), word(service, key)) else { continue };
-            // The chart has defaults for these, and Teleport derives one from another.
-            let is_derived = next.is_none()
-                && match field {
-                    "second_factor" | "second_factors" => {
-                        file.chart.is_some()
-                            || ["second_factor", "second_factors"]
-                                .iter()
-                                .any(|key| !service["authentication"][key].is_null())
-                    }
-                    "webauthn.rp_id" => file.chart.is_some() || service["authentication"]["u2f"].is_object(),
-                    _ => false,
-                };
+        for (path, field, key, defaults) in REPLACED {
+            let resource = self.settings.get(path);
+            // Teleport 18 also takes the settings of recordings in one section.
+            let next = word(service, key)
+                .or_else(|| word(&service["session_recording_config"], field).filter(|_| path == RECORDING));
+            let Some(now) = word(&resource["spec"], field) else { continue };
+            let is_replaced = match resource["metadata"]["labels"]["teleport.dev/origin"].as_str() {
+                Some("config-file") => true,
+                Some("dynamic") => configures(file, path),
+                _ => false,
+            };
             let stays = match &next {
                 Some(next) => {
                     *next == now || Retention::parse(next).is_some_and(|time| Some(time) == Retention::parse(&now))
                 }
                 None => {
-                    is_derived
-                        || defaults.contains(&now.as_str())
-                        || resource["metadata"]["labels"]["teleport.dev/origin"] != "config-file"
+                    !is_replaced || defaults.contains(&now.as_str()) || is_implied(file, &resource["spec"], field, &now)
                 }
             };
             changed.extend(
@@ -77,6 +80,46 @@ impl Review<'_> {
     }
 }
 
+/// Whether `file` has any key of the resource at `path`. Teleport then discards all that `tctl` has set there.
+fn configures(file: &Cluster, path: &str) -> bool {
+    const MORE: [&str; 6] = [
+        "client_idle_timeout_message",
+        "keep_alive_interval",
+        "keep_alive_count_max",
+        "session_control_timeout",
+        "routing_strategy",
+        "proxy_ping_interval",
+    ];
+    let keys = REPLACED.iter().filter(|row| row.0 == path).filter_map(|row| row.2.split('.').next());
+    let mut values =
+        keys.chain(MORE.into_iter().filter(|_| path == NETWORKING)).map(|key| &file.config["auth_service"][key]);
+    (path == AUTHENTICATION && has_chart_defaults(file)) || values.any(|value| !value.is_null() && value != "")
+}
+
+fn has_chart_defaults(file: &Cluster) -> bool {
+    file.chart.as_ref().is_some_and(|chart| chart.values["chartMode"] != "scratch")
+}
+
+/// Whether `field` of `spec` keeps its value, `now`, without a key in `file`: the chart sets it, or Teleport derives
+/// it.
+fn is_implied(file: &Cluster, spec: &Value, field: &str, now: &str) -> bool {
+    const FACTORS: [&str; 2] = ["second_factors", "second_factor"];
+    let keys = &file.config["auth_service"]["authentication"];
+    match field {
+        "second_factor" | "second_factors" => {
+            FACTORS.iter().any(|key| word(keys, key).is_some())
+                || (has_chart_defaults(file) && ["on", "otp+webauthn"].contains(&now))
+        }
+        "webauthn.rp_id" => has_chart_defaults(file) || keys["u2f"].is_object(),
+        // Both are off without WebAuthn.
+        "allow_passwordless" | "allow_headless" => !FACTORS
+            .iter()
+            .find_map(|key| word(spec, key))
+            .is_some_and(|factors| factors.contains("webauthn") || ["on", "optional"].contains(&factors.as_str())),
+        _ => false,
+    }
+}
+
 /// Returns the value at `path` in one spelling, whether a file or a resource has it.
 fn word(top: &Value, path: &str) -> Option<String> {
     let text = match path.split('.').fold(top, |map, key| &map[key]) {
@@ -89,8 +132,8 @@ fn word(top: &Value, path: &str) -> Option<String> {
     };
     match text.as_str() {
         "" => None,
-        "true" | "yes" => Some("on".to_owned()),
-        "false" | "no" => Some("off".to_owned()),
+        text if YES.contains(&text) => Some("on".to_owned()),
+        "false" | "no" | "nope" | "n" | "0" => Some("off".to_owned()),
         "u2f" => Some("webauthn".to_owned()),
         "never" => Some("0s".to_owned()),
         _ => Some(text),

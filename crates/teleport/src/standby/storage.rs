@@ -33,6 +33,13 @@ impl Review<'_> {
                 from_ref(&source.recordings),
             ));
         }
+        all.extend(file.unmounted_state().map(|folder| {
+            Finding::error(
+                format!("the standby's pods have no volume at {folder}, and would begin an empty cluster"),
+                "mount the replica with `extraVolumes` and `extraVolumeMounts`",
+            )
+        }));
+        all.extend(self.left_behind(file));
         if let Some((now, next)) = self.settings.retention().or(retention(&source)).zip(retention(file))
             && next < now
         {
@@ -51,6 +58,33 @@ impl Review<'_> {
             Finding::warning(format!("the cluster has `{key}`, and the standby has not"), "set it in its `storage`")
         }));
         all
+    }
+
+    /// Warns if the standby has the cluster's own audit table or bucket, and no pipeline gives it another.
+    fn left_behind(&self, file: &Cluster) -> Vec<Finding> {
+        let Ok(cluster) = Cluster::with_storage(&self.settings.get(AUDIT)["spec"]) else { return Vec::new() };
+        let is_remote = |store: &&Store| {
+            store.retention().is_some() || matches!(store, Store::Objects(uri) if uri.scheme != "file")
+        };
+        let parts = [
+            (Part::Audit, "audit_events_uri", &file.audit[..], &cluster.audit[..]),
+            (Part::Recordings, "audit_sessions_uri", from_ref(&file.recordings), from_ref(&cluster.recordings)),
+        ];
+        let shared = parts.into_iter().filter(|(_, key, next, now)| {
+            self.replica[key].is_null()
+                && next
+                    .iter()
+                    .filter(is_remote)
+                    .any(|one| now.iter().any(|other| likeness(one, other) == Likeness::Same))
+        });
+        shared
+            .map(|(part, key, ..)| {
+                Finding::warning(
+                    format!("the standby keeps {part} where the cluster does, and cannot start if that is lost too"),
+                    format!("change its `{key}`, or run `driftless init` again with `{}`", part.option()),
+                )
+            })
+            .collect()
     }
 }
 
