@@ -236,7 +236,7 @@ fn unknown_keys_and_wrong_types_name_line_and_key() {
         ("a: 'x\n", "line 4: not valid YAML: "),
         (
             "---\nsrc: {}\n",
-            "line 4: a second YAML document begins; write several pipelines as a list under `pipelines`",
+            "line 4: a second YAML document begins; keep only one, and write several pipelines as a list under `pipelines`",
         ),
         ("pipelines: []\n", "line 3: `pipelines` is empty; each pipeline has at least `src` and `dst`"),
         ("pipelines: [{}]\n", "line 1: `src` cannot be set beside `pipelines`; move it into a pipeline of that list"),

@@ -175,6 +175,8 @@ fn survives(backend: &str, harm: Harm) {
     if matches!(harm, RolledBack | Recreated) {
         let status = site.status();
         assert!(status["consistent"] == false && status["reason"].to_string().contains("rolled back"), "{status}");
+    }
+    if !matches!(harm, Refuses | Silent | Written | BrokenFile) {
         assert_eq!(site.start("run", &[]).ended(PATIENCE).code(), Some(2), "{}", site.log());
     }
     let receipt = event(&both(&["--json", "--source-lost"], 0), "receipt");

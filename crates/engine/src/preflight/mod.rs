@@ -11,7 +11,7 @@ use driftless_core::pages::Pages;
 use driftless_core::store::{Range, Store};
 
 pub use self::trust::{distrust, rollback};
-pub(crate) use self::trust::{refuse_other_source, refuse_untrusted_source, source_entries};
+pub(crate) use self::trust::{refuse_lost_cluster, refuse_other_source, refuse_untrusted_source, source_entries};
 use crate::admit::Fact;
 use crate::pipeline::Pipeline;
 use crate::plan::Plan;

@@ -81,6 +81,25 @@ pub(crate) async fn refuse_other_source(pipeline: &Pipeline, record: Option<&Pip
     Ok(())
 }
 
+/// Fails if the source has lost the replica's cluster while no session ran, because its stream would now bring the
+/// deletes. Passes if the source does not answer.
+pub(crate) async fn refuse_lost_cluster(pipeline: &Pipeline) -> Result<()> {
+    if pipeline.source_identity.is_none() || pipeline.converter.identity_key().is_none() {
+        return Ok(());
+    }
+    let found = async {
+        match kinship(pipeline, None).await? {
+            Kinship::SameCluster(vital) => missing(pipeline, &vital).await,
+            Kinship::Other(fact) => Ok(Some(fact)),
+            Kinship::Unknown => Ok(None),
+        }
+    };
+    match found.await {
+        Err(error) if error.fault().is_recoverable() => Ok(()),
+        found => found?.map_or(Ok(()), |fact| pipeline.admit(UPDATE, fact)),
+    }
+}
+
 pub(super) async fn kinship(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> Result<Kinship> {
     let Some(key) = pipeline.converter.identity_key() else {
         let known = record.zip(identity(pipeline).await?);
