@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use driftless_core::endpoint::Side;
 use driftless_core::error::Result;
 use driftless_core::model::Slice;
 use futures_util::future::join_all;
@@ -113,9 +114,23 @@ impl Replicator {
     /// # Errors
     /// If a replica does not answer. Config, if a cluster would get two live backends.
     pub async fn prepare_failover(&self, source_lost: bool) -> Result<Failover> {
+        self.prepare_failover_to(None, source_lost).await
+    }
+
+    /// Like [`Replicator::prepare_failover`], but promotes this `side` of the configuration as it is written, whichever
+    /// way the pipelines run now.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn prepare_failover_to(&self, side: Option<Side>, source_lost: bool) -> Result<Failover> {
         tracing::info!("asking both sides; a silent source takes {} s", self.config.timing.limits.answer.as_secs_f64());
-        let config = direction::apply(&self.written, &Box::pin(direction::read(&self.written, true)).await)?;
-        Box::pin(Failover::prepare(&config, source_lost)).await
+        let mut directions = Box::pin(direction::read(&self.written, true)).await;
+        match side {
+            Some(Side::Source) => directions = direction::all_reversed(&self.written),
+            Some(Side::Sink) => directions.values_mut().for_each(|is_reversed| *is_reversed = false),
+            None => {}
+        }
+        Box::pin(Failover::prepare(&direction::apply(&self.written, &directions)?, source_lost)).await
     }
 
     /// After a promotion, turns the pipelines around, and makes the old backends a complete replica. The next promotion

@@ -31,7 +31,7 @@ use crate::{Failover, Permissions, Replicator, ops};
 pub(super) async fn promote(replicator: &Replicator, options: &Promote, printer: Printer) -> Result<Exit> {
     let Promote { source_lost, servers_stopped, force, .. } = *options;
     let given = Permissions { source_lost, servers_stopped, force, ..Permissions::default() };
-    let failover = replicator.prepare_failover(source_lost).await?;
+    let failover = replicator.prepare_failover_to(options.to, source_lost).await?;
     let print = |receipt: &Receipt| printer.event("receipt", receipt, &receipt::text(receipt));
     if options.dry_run {
         failover.previews().try_for_each(print)?;
@@ -91,12 +91,7 @@ fn confirm(failover: &Failover, mut given: Permissions) -> Result<Permissions> {
 pub(super) async fn failback(replicator: &Replicator, print_iam: bool, printer: Printer) -> Result<Exit> {
     if print_iam {
         let config = replicator.config();
-        let all = config
-            .without_captures()?
-            .pipelines
-            .iter()
-            .map(|one| (Slice::pipeline(&one.name).to_owned(), true))
-            .collect();
+        let all = direction::all_reversed(config);
         ops::check::policies(&[config, &direction::apply(config, &all)?])?
             .iter()
             .try_for_each(|policy| printer.policy(policy))?;
@@ -169,13 +164,13 @@ pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> R
     let mut has_logged = false;
     loop {
         let mut closed = None;
-        let read = |pipeline| async move { promote::promotion::read(&Route::open(config, pipeline)?).await };
+        let read = |pipeline| promote::promotion::is_live(config, pipeline);
         let firsts = || config.replicas().into_iter().map(|slices| &slices[0]);
         for (pipeline, promotion) in firsts().zip(join_all(firsts().map(read)).await) {
             match promotion {
-                Ok(Some(_)) => {}
+                Ok(true) => {}
                 Err(error) if !options.wait || !error.fault().is_transient() => return Err(error),
-                Ok(None) | Err(_) => closed = Some(Slice::pipeline(&pipeline.name)),
+                Ok(false) | Err(_) => closed = Some(Slice::pipeline(&pipeline.name)),
             }
         }
         let Some(name) = closed else {

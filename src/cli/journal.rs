@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::cli::args::{Journal, Show, Target};
 use crate::cli::exit::Exit;
-use crate::cli::load;
+use crate::cli::load_as_named;
 use crate::cli::print::{Printer, columns, number, size, write};
 use crate::ops::journal::{self, Change, Checked, Entry, Listing, Range};
 use crate::ops::shared::Log;
@@ -27,7 +27,7 @@ pub(super) fn run(what: &Journal, printer: Printer) -> Result<Exit> {
     match what {
         Journal::Ls(target) => {
             let logs = match target.pipelines.is_empty() {
-                true => journal::journals_and_unread(&load(target)?)?,
+                true => journal::journals_and_unread(&load_as_named(target)?)?,
                 false => logs(target)?,
             };
             for log in logs {
@@ -50,7 +50,7 @@ pub(super) fn run(what: &Journal, printer: Printer) -> Result<Exit> {
 }
 
 fn logs(target: &Target) -> Result<Vec<Log>> {
-    journal::journals(&super::require_rows(load(target)?)?, !target.pipelines.is_empty())
+    journal::journals(&super::require_rows(load_as_named(target)?)?, !target.pipelines.is_empty())
 }
 
 fn show(options: &Show) -> Result<()> {

@@ -31,7 +31,7 @@ use std::time::Duration;
 use args::{Cli, Command, Follow, LogFormat, Output, Overwrite, Target};
 use clap::Parser as _;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Level;
+use driftless_core::model::{Level, Slice};
 use driftless_core::telemetry::waits;
 use driftless_engine::admit::Permissions;
 use driftless_engine::reason::Reason;
@@ -43,6 +43,7 @@ use watch::Screen;
 use self::telemetry::Format;
 use crate::cli::args::Reverse;
 use crate::config::{self, Config};
+use crate::ops::direction;
 use crate::ops::local::Local;
 use crate::ops::view::Views;
 use crate::{Replicator, State, View, ops};
@@ -126,9 +127,9 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
         }
         Command::Reverse(options) => reverse(options, printer),
         Command::Forget(target) => block_on(failover::forget(&load(target)?, printer)),
-        Command::DropSlot(target) => block_on(drop_slot(&require_rows(load(target)?)?, target, printer)),
+        Command::DropSlot(target) => block_on(drop_slot(&require_rows(load_as_named(target)?)?, target, printer)),
         Command::Capture(target) => {
-            let config = require_rows(load(target)?)?;
+            let config = require_rows(load_as_named(target)?)?;
             block_on(async { ops::capture::capture(&config, &signals::listen()?).await.map(|()| Exit::Done) })
         }
         Command::Run(options) => block_on(work::run(&Replicator::new(to_write(options)?)?, options, printer)),
@@ -244,6 +245,14 @@ fn load(target: &Target) -> Result<Config> {
     enter(read(target)?, target)
 }
 
+/// Calls [`load`] for a command that asks no backend for the direction. `-p NAME-back` chooses the reversed pipeline.
+fn load_as_named(target: &Target) -> Result<Config> {
+    let config = load(target)?;
+    let mut directions = direction::all_reversed(&config);
+    directions.retain(|name, _| !target.pipelines.is_empty() && !target.pipelines.contains(name));
+    direction::apply(&config, &directions)
+}
+
 /// Reads the configuration of all pipelines.
 fn read(target: &Target) -> Result<Config> {
     let config = config::load(&target.config)?;
@@ -255,7 +264,15 @@ fn read(target: &Target) -> Result<Config> {
 
 /// Keeps only the pipelines that the user has chosen, becomes the owner of their state, and checks that state.
 fn enter(mut config: Config, target: &Target) -> Result<Config> {
-    config.select(&target.pipelines)?;
+    // After a failback, `status` shows the name of the reversed pipeline.
+    let is_known = |name: &str| config.names().into_iter().any(|known| Slice::pipeline(known) == name);
+    let written = |name: &String| {
+        Some(direction::back_name(name))
+            .filter(|back| !is_known(name) && is_known(back))
+            .unwrap_or_else(|| name.clone())
+    };
+    let chosen: Vec<_> = target.pipelines.iter().map(written).collect();
+    config.select(&chosen)?;
     // A pipeline may read the journal in the folder of another one.
     let shared = config
         .pipelines

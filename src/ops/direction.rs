@@ -33,7 +33,7 @@ const REMEMBERED: &str = "reversed";
 pub(crate) type Directions = BTreeMap<String, bool>;
 
 /// Returns the name of a pipeline's reverse.
-pub(super) fn back_name(name: &str) -> String {
+pub(crate) fn back_name(name: &str) -> String {
     name.strip_suffix(BACK).map_or_else(|| format!("{name:.MAX_NAME$}{BACK}"), str::to_owned)
 }
 
@@ -125,6 +125,16 @@ pub(crate) fn apply(config: &Config, directions: &Directions) -> Result<Config> 
     Ok(turned)
 }
 
+/// Returns the directions in which every pipeline of `config` runs from `dst` to `src`.
+pub(crate) fn all_reversed(config: &Config) -> Directions {
+    config
+        .pipelines
+        .iter()
+        .filter(|one| !one.dst.is_topic())
+        .map(|one| (Slice::pipeline(&one.name).to_owned(), true))
+        .collect()
+}
+
 /// Returns the pipelines of `config`, and the reverse of each that has had a failback.
 pub(crate) async fn both(config: &Config) -> Result<Config> {
     let back = apply(config, &read(config, false).await.into_keys().map(|name| (name, true)).collect())?;
@@ -136,6 +146,11 @@ pub(crate) async fn both(config: &Config) -> Result<Config> {
 
 fn folder(config: &Config, name: &str) -> Local {
     Local::new(&config.state_dir, name)
+}
+
+/// Returns the folder of the pipeline that runs against `pipeline`.
+pub(super) fn opposite_folder(config: &Config, pipeline: &Pipeline) -> Local {
+    folder(config, &back_name(Slice::pipeline(&pipeline.name)))
 }
 
 /// Returns the directions that this machine has last seen.

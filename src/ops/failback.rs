@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 
+use driftless_core::endpoint::Side;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{Checkpoint, Slice};
@@ -16,6 +17,7 @@ use driftless_core::pages::any_row;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_engine::plan;
+use driftless_engine::status::{Phase, Status};
 use driftless_teleport::cluster::read_authorities;
 use futures_util::future::try_join_all;
 use serde::Serialize;
@@ -58,17 +60,25 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
     let (before, mut turning) = (direction::apply(config, &directions)?, Vec::new());
     for (written, current) in config.replicas().into_iter().zip(before.replicas()) {
         let (name, route) = (Slice::pipeline(&written[0].name), Route::open(&before, &current[0])?);
-        direction::reversed(config, &written[0])?;
-        if promotion::read(&route).await?.is_some() {
-            Box::pin(refuse_absent(config, &current[0])).await?;
-            directions.insert(name.to_owned(), !current[0].is_reversed);
-            turning.push((&written[0], route));
-        } else if !directions.contains_key(name) {
-            return Err(Error::config(format!(
-                "cannot fail back {name}: its destination is still a replica, and `failback` comes after `driftless \
-                 promote`; if you have promoted other pipelines, choose them with `-p`"
-            )));
-        }
+        let back = Route::open(config, &direction::reversed(config, &written[0])?)?;
+        let promoted = match promotion::read(&route).await? {
+            Some(_) => route,
+            None if directions.contains_key(name) => {
+                refuse_demoted(&route).await?;
+                continue;
+            }
+            // `promote --to src` has gone back without a failback.
+            None if status::inspect(&route).await?.is_none() && promotion::read(&back).await?.is_some() => back,
+            None => {
+                return Err(Error::config(format!(
+                    "cannot fail back {name}: its destination is still a replica, and `failback` comes after \
+                     `driftless promote`; if you have promoted other pipelines, choose them with `-p`"
+                )));
+            }
+        };
+        Box::pin(refuse_absent(config, &promoted.pipeline)).await?;
+        directions.insert(name.to_owned(), !promoted.pipeline.is_reversed);
+        turning.push((&written[0], promoted));
     }
     let after = direction::apply(config, &directions)?;
 
@@ -85,8 +95,17 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
         copy_objects(&before).await;
     }
     let is_alone = running.pipelines.len() == routes.len();
+    let pipelines = Pipelines::open(&Arc::new(running), &[])?;
+    let statuses = pipelines.statuses();
+    // The records may be those of an earlier run, so the pipelines of this process must agree.
+    let all = |is_so: fn(&Status) -> bool| {
+        statuses.iter().map(|(status, _)| status.get()).all(|status| status.phase == Phase::Passive || is_so(&status))
+    };
     let work = async {
-        until(&routes, |frontier| plan::generation(std::slice::from_ref(frontier)) > 0).await;
+        until(&routes, |frontier| {
+            all(|status| status.epoch > 0) && plan::generation(std::slice::from_ref(frontier)) > 0
+        })
+        .await;
         for (pipeline, old) in &turning {
             direction::record(config, pipeline, !old.pipeline.is_reversed).await?;
             failpoint::reach("failback-turned");
@@ -94,10 +113,11 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
                 tracing::warn!("{warning}");
             }
         }
-        waiting("the old backend to become a complete replica", until(&routes, was_consistent)).await;
+        let complete = until(&routes, |frontier| all(|status| status.consistent) && was_consistent(frontier));
+        waiting("the old backend to become a complete replica", complete).await;
         Ok(())
     };
-    Pipelines::open(&Arc::new(running), &[])?.run_during(Box::pin(work)).await.map_err(with_rights)?;
+    pipelines.run_during(Box::pin(work)).await.map_err(with_rights)?;
     if is_alone {
         copy_objects(&after).await;
     }
@@ -122,6 +142,22 @@ async fn refuse_absent(config: &Config, pipeline: &Pipeline) -> Result<()> {
     }
 }
 
+/// Fails if a promotion has moved the cluster away from the source of `route`, and the destination has lost its record
+/// of that.
+async fn refuse_demoted(route: &Route) -> Result<()> {
+    let Some(source) = &route.source_as_sink else { return Ok(()) };
+    let Some(ended) = source.promotion().await?.filter(|promotion| !promotion.is_live()) else { return Ok(()) };
+    let (from, to) = (&route.source.place, &route.sink.place);
+    Err(Error::config(format!(
+        "cannot fail back {}: the cluster left {from} at {:.0}, but {to} has no record of that promotion, so it was \
+         lost or restored since; choose the live backend first: {} for the former, or {} for the latter",
+        route.id,
+        ended.at,
+        promotion::command(route, Side::Source),
+        promotion::command(route, Side::Sink)
+    )))
+}
+
 /// Fails if `route`, which runs in the new direction, would destroy a cluster. `--replace-copy` gives up another
 /// cluster in the old backend. Nothing accepts a live backend that was harmed since its promotion.
 async fn refuse_harm(config: &Config, route: &Route) -> Result<()> {
@@ -135,13 +171,10 @@ async fn refuse_harm(config: &Config, route: &Route) -> Result<()> {
         }
         "the old backend holds another cluster now; if nobody needs that, overwrite it with `--replace-copy`".to_owned()
     } else {
-        let step = match status::inspect(route).await? {
-            Some(_) => "run `driftless promote --source-lost`",
-            None => "start its own servers",
-        };
+        let command = promotion::command(route, Side::Sink);
         format!(
             "the live backend {}; driftless changed nothing in the old one, which may be the last good data; to use \
-             that again, stop the live servers, and {step}",
+             that again, stop the live servers, and run {command}",
             state.describe(detail.as_deref())
         )
     };
@@ -173,7 +206,7 @@ async fn refuse_stale_topic(route: &Route) -> Result<()> {
 }
 
 /// Waits until the frontier of each pipeline `is_reached`, whichever process runs it.
-async fn until(routes: &[Route], is_reached: fn(&Checkpoint) -> bool) {
+async fn until(routes: &[Route], is_reached: impl Fn(&Checkpoint) -> bool) {
     for route in routes {
         // The pipeline creates a missing destination, and says why one does not answer.
         while !matches!(status::inspect(route).await, Ok(Some(record)) if is_reached(&record.frontier())) {

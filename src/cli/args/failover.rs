@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use driftless_core::endpoint::Side;
 use driftless_core::yaml::units;
 
 use super::Target;
@@ -20,6 +21,9 @@ pub(crate) struct Promote {
     /// Do not use the source, whatever it answers
     #[arg(long)]
     pub source_lost: bool,
+    /// Promote this side of the file, whichever way the pipelines run; by default, the one that is the replica
+    #[arg(long, value_name = "src|dst", value_parser = side)]
+    pub to: Option<Side>,
     /// Confirm that the auth servers of the source are stopped, without being asked
     #[arg(long)]
     pub servers_stopped: bool,
@@ -32,6 +36,14 @@ pub(crate) struct Promote {
     /// The role that the printed change freeze leaves unlocked
     #[arg(long, value_name = "ROLE")]
     pub operator_role: Option<String>,
+}
+
+fn side(text: &str) -> Result<Side, &'static str> {
+    match text {
+        "src" => Ok(Side::Source),
+        "dst" => Ok(Side::Sink),
+        _ => Err("it must be `src` or `dst`"),
+    }
 }
 
 fn duration(text: &str) -> Result<Duration, String> {

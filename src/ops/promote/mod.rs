@@ -11,9 +11,11 @@
 
 use std::time::Instant;
 
+use driftless_core::endpoint::Side;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{Claim, Finding, Level, Micros, Owner, PipelineRecord};
+use driftless_core::pages::any_row;
 use driftless_core::timing::wall_clock;
 use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_engine::reason::Reason;
@@ -23,7 +25,7 @@ use driftless_teleport::filter::rules::Rules;
 use futures_util::future::try_join_all;
 
 pub use self::receipt::{Objects, Receipt, Source};
-use crate::config::{Config, Pipeline};
+use crate::config::{Config, Pipeline, Snapshot};
 pub(super) use crate::ops::promote::catch_up::own;
 use crate::ops::promote::catch_up::{catch_up, stop_others};
 use crate::ops::promote::seal::{drop_slot, release, seal};
@@ -41,7 +43,7 @@ pub(crate) mod seal;
 pub(crate) mod source;
 
 /// The warning for a copy that is complete, but may be out of date.
-const STALE: &str = "no pipeline kept this replica up to date: it has the state of its last `clone` or `restore`";
+const STALE: &str = "no pipeline kept this replica up to date: it has the state of its last copy or use";
 
 /// One destination, and what its promotion would do.
 pub(crate) struct Replica {
@@ -70,6 +72,7 @@ impl Replica {
         let (begun, route) = (Instant::now(), Route::open(config, &slices[0])?);
         let control = promotion::control(&route)?;
         if let Some(promotion) = promotion::read(&route).await? {
+            refuse_harmed_since(&route).await?;
             let receipt = Receipt::new(&slices[0]).promoted_earlier(&promotion);
             return Ok(Self { slices: slices.to_vec(), receipt, is_current: false, has_topic: false });
         }
@@ -121,6 +124,22 @@ impl Replica {
         }
         Ok(())
     }
+}
+
+/// Fails if a promoted backend no longer has a cluster. Nobody must be told to start auth servers there.
+async fn refuse_harmed_since(route: &Route) -> Result<()> {
+    if !route.is_cluster()
+        || cluster::read_authorities(&*route.whole_sink, &*route.codecs[1]).await?.refusals().is_empty()
+    {
+        return Ok(());
+    }
+    Err(Error::config(format!(
+        "cannot promote {}: {} was promoted, and has since lost the cluster's name or an authority; start no auth \
+         server there. To go back to the state that the other backend has, run {}",
+        route.id,
+        route.sink.place,
+        promotion::command(route, Side::Source)
+    )))
 }
 
 /// Returns what speaks against a replica, whatever becomes of its source.
@@ -178,7 +197,7 @@ impl Observed {
                     receipt.warn(STALE);
                 }
             }
-            None if is_lost && route.is_cluster() && route.source.topic.is_none() => {
+            None if is_lost && holds_older_state(route).await? => {
                 receipt.warn(STALE);
                 refusals.extend(other_writer(route).await?);
             }
@@ -209,6 +228,14 @@ impl Observed {
         receipt.refusals.dedup();
         Ok(())
     }
+}
+
+/// Whether a destination without a record may be promoted: `restore` has filled it, or it was live before.
+async fn holds_older_state(route: &Route) -> Result<bool> {
+    if route.pipeline.snapshot != Snapshot::Diff {
+        return Ok(route.is_cluster() && route.source.topic.is_none());
+    }
+    Ok(route.is_cluster() || route.pipeline.is_audit() || any_row(&*route.whole_sink, |_| Ok(true)).await?)
 }
 
 /// Returns a refusal if another pipeline has its record in the destination. Only that record says whether the data is

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::control::{ControlRecord, ControlStore};
+use driftless_core::endpoint::Side;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{PromotedRole, Promotion};
 use driftless_core::source::Fut;
@@ -14,8 +15,13 @@ use driftless_engine::pipeline::Demote;
 use jiff::{SignedDuration, Timestamp};
 use uuid::Uuid;
 
+use crate::config::{Config, Pipeline};
+use crate::ops::direction;
 use crate::ops::route::Route;
 use crate::ops::status::inspect;
+
+/// The file with the time at which this machine has last promoted a pipeline's destination.
+const PROMOTED: &str = "promoted";
 
 /// Returns the destination's promotion record, if the destination is the live store now.
 ///
@@ -30,6 +36,22 @@ pub(crate) async fn read(route: &Route) -> Result<Option<Promotion>> {
         matches!(&promotion.role, PromotedRole::Live { pipelines, .. } if pipelines.contains(&route.pipeline.name));
     let is_other = !is_named && inspect(route).await?.is_some();
     Ok((!is_other).then_some(promotion))
+}
+
+/// Returns whether auth servers may start on the destination. If that was lost while the cluster moved back, it still
+/// has its promotion record. Then only the source knows better, and the machine that has promoted the source.
+///
+/// # Errors
+/// When the destination does not answer.
+pub(crate) async fn is_live(config: &Config, pipeline: &Pipeline) -> Result<bool> {
+    let left = direction::opposite_folder(config, pipeline).read(PROMOTED).and_then(|at| at.parse().ok());
+    Ok(read(&Route::open(config, pipeline)?).await?.is_some_and(|promotion| Some(promotion.at) > left))
+}
+
+/// Returns the command that makes the destination of `route` live as it is, or else its source.
+pub(crate) fn command(route: &Route, side: Side) -> String {
+    let key = if (side == Side::Sink) == route.pipeline.is_reversed { "src" } else { "dst" };
+    format!("`driftless promote --to {key} --source-lost`")
 }
 
 /// Returns the store of the destination's control record.
@@ -73,6 +95,7 @@ pub(crate) async fn set_live(
     }
     known.promotion = Some(Promotion { at, cluster, role });
     known.write(&*sides.sink).await?;
+    route.local.write(PROMOTED, &at.to_string());
     Ok(warning)
 }
 
