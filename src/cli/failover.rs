@@ -164,13 +164,13 @@ pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> R
     let mut has_logged = false;
     loop {
         let mut closed = None;
-        let read = |pipeline| promote::promotion::is_live(config, pipeline);
+        let read = |pipeline| async move { promote::promotion::read(&Route::open(config, pipeline)?).await };
         let firsts = || config.replicas().into_iter().map(|slices| &slices[0]);
         for (pipeline, promotion) in firsts().zip(join_all(firsts().map(read)).await) {
             match promotion {
-                Ok(true) => {}
+                Ok(Some(_)) => {}
                 Err(error) if !options.wait || !error.fault().is_transient() => return Err(error),
-                Ok(false) | Err(_) => closed = Some(Slice::pipeline(&pipeline.name)),
+                Ok(None) | Err(_) => closed = Some(Slice::pipeline(&pipeline.name)),
             }
         }
         let Some(name) = closed else {

@@ -135,11 +135,11 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
         Command::Run(options) => block_on(work::run(&Replicator::new(to_write(options)?)?, options, printer)),
         Command::Clone(options) => block_on(work::clone(&Replicator::new(to_write(options)?)?, printer)),
         Command::Replay(options) => {
-            let config = require_rows(load_to_write(&options.target, options.overwrite, false, false)?)?;
+            let config = load_for_history(&options.target, options.overwrite)?;
             block_on(past::replay(config, options, printer))
         }
         Command::Restore(options) => {
-            let config = require_rows(load_to_write(&options.target, options.overwrite, false, false)?)?;
+            let config = load_for_history(&options.target, options.overwrite)?;
             block_on(past::restore(config, options, printer))
         }
         Command::Verify(options) => {
@@ -226,6 +226,19 @@ fn load_to_write(target: &Target, overwrite: Overwrite, replace_copy: bool, take
     let Overwrite { overwrite_live_cluster } = overwrite;
     let permissions = Permissions { overwrite_live_cluster, replace_copy, takeover, ..Permissions::default() };
     Ok(Config { permissions, ..load(target)? })
+}
+
+/// Reads the configuration of `restore` or `replay`. These never reverse a pipeline: they would write to its `src`.
+fn load_for_history(target: &Target, overwrite: Overwrite) -> Result<Config> {
+    let mut config = load_to_write(target, overwrite, false, false)?;
+    for back in direction::remembered(&config).keys().map(|name| direction::back_name(name)) {
+        tracing::warn!(
+            "this journal lacks the time after a failover; for that, use a file with `name: {back}`, whose `src` is \
+             the backend that was live then"
+        );
+    }
+    config.select(&target.pipelines)?;
+    require_rows(config)
 }
 
 /// Fails if none of the chosen pipelines copies a database. Commands that cannot work on objects call this.

@@ -19,6 +19,7 @@ use futures_util::future::join_all;
 use crate::config::{Config, ObjectPipeline, Pipeline, Rules, Snapshot};
 use crate::ops::control;
 use crate::ops::local::Local;
+use crate::ops::route::Route;
 
 /// The ending of a reversed pipeline's name. It is removed if that pipeline is reversed again.
 const BACK: &str = "-back";
@@ -148,9 +149,9 @@ fn folder(config: &Config, name: &str) -> Local {
     Local::new(&config.state_dir, name)
 }
 
-/// Returns the folder of the pipeline that runs against `pipeline`.
-pub(super) fn opposite_folder(config: &Config, pipeline: &Pipeline) -> Local {
-    folder(config, &back_name(Slice::pipeline(&pipeline.name)))
+/// Returns the folder of the pipeline that runs against `route`.
+pub(super) fn opposite_folder(route: &Route) -> Local {
+    Local::new(&route.local.dir().with_file_name(""), &back_name(Slice::pipeline(&route.pipeline.name)))
 }
 
 /// Returns the directions that this machine has last seen.

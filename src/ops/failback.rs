@@ -146,13 +146,15 @@ async fn refuse_absent(config: &Config, pipeline: &Pipeline) -> Result<()> {
 /// of that.
 async fn refuse_demoted(route: &Route) -> Result<()> {
     let Some(source) = &route.source_as_sink else { return Ok(()) };
-    let Some(ended) = source.promotion().await?.filter(|promotion| !promotion.is_live()) else { return Ok(()) };
+    let Some(there) = source.promotion().await? else { return Ok(()) };
+    let left =
+        if there.is_live() { promotion::remembered(&route.local).filter(|at| *at > there.at) } else { Some(there.at) };
+    let Some(left) = left else { return Ok(()) };
     let (from, to) = (&route.source.place, &route.sink.place);
     Err(Error::config(format!(
-        "cannot fail back {}: the cluster left {from} at {:.0}, but {to} has no record of that promotion, so it was \
-         lost or restored since; choose the live backend first: {} for the former, or {} for the latter",
+        "cannot fail back {}: the cluster left {from} at {left:.0}, but {to} has no record of that promotion, so it \
+         was lost or restored since; choose the live backend first: {} for the former, or {} for the latter",
         route.id,
-        ended.at,
         promotion::command(route, Side::Source),
         promotion::command(route, Side::Sink)
     )))

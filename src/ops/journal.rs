@@ -18,6 +18,7 @@ use serde::Serialize;
 
 use crate::config::Config;
 use crate::ops::control::{self, Request};
+use crate::ops::direction;
 use crate::ops::local::Local;
 use crate::ops::shared::{Log, unread};
 
@@ -205,7 +206,9 @@ pub(crate) fn journals_and_unread(config: &Config) -> Result<Vec<Log>> {
 /// Warns of journals that no pipeline reads any more. They hold all secrets of the cluster until an operator deletes
 /// them.
 pub(crate) async fn warn_of_unread(config: &Config) {
-    for log in unread(config) {
+    // The journal of the other direction has the history from before the last failback.
+    let is_history = |log: &Log| config.pipelines.iter().any(|one| direction::back_name(&one.name) == log.name);
+    for log in unread(config).into_iter().filter(|log| !is_history(log)).collect::<Vec<_>>() {
         let local = Local::new(&config.state_dir, &log.name);
         // If a process answers, another configuration with the same `state_dir` uses this journal.
         if matches!(control::ask(&local, Request::Status, config.timing.limits.status).await, Ok(None)) {

@@ -137,16 +137,21 @@ fn no_option_copies_a_harmed_live_backend_over_the_old_one() {
     site.done("promote", &["--source-lost"]);
     let before = old.dump(now_us());
     let refused = |why| {
-        assert_says(&site.run("failback", &["--replace-copy"]), 2, &[why, "last good data"]);
+        assert_says(&site.run("failback", &["--replace-copy"]), 2, &[why, "promote --to src --source-lost"]);
         assert_same(&before, &old.dump(now_us()));
     };
     new.delete("/authorities/host/example.com");
     refused("the live backend is damaged");
     new.query("delete from kv");
     refused("the live backend is empty");
+    assert_says(&site.run("promote", &["--source-lost"]), 2, &["start no auth server", "--to src"]);
     cluster_items().iter().for_each(|one| new.put(one));
     new.put(&other_name());
     refused("it holds another cluster");
+    site.done("promote", &["--to", "src", "--source-lost"]);
+    assert_eq!(site.run("gate", &[]).code, Some(1));
+    assert_eq!(site.done("failback", &["--replace-copy"])["reversed"], false);
+    assert_same(&before, &new.dump(now_us()));
 }
 
 #[test]
@@ -156,6 +161,40 @@ fn another_cluster_in_the_old_backend_is_replaced_on_request() {
     old.put(&other_name());
     site.done("failback", &["--replace-copy"]);
     assert_same(&new.dump(now_us()), &old.dump(now_us()));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_repeated_failback_says_only_what_is_true_now() {
+    let (site, old, new) = cloned("again", &[], "");
+    site.done("promote", &["--source-lost"]);
+    site.done("failback", &[]);
+    assert_says(&site.run("promote", &["--to", "dst", "--source-lost"]), 0, &["is the live backend since"]);
+    new.put(&item("/later", &json!({})));
+    site.done("failback", &["-p", "again-back"]);
+    assert_same(&new.dump(now_us()), &old.dump(now_us()));
+    assert_says(&site.run("journal ls", &["-p", "again-back"]), 0, &["again-back"]);
+    assert_says(&site.run("restore", &["--at", "now", "-p", "again-back"]), 2, &["`name: again-back`"]);
+    old.put(&heartbeat("auth-a"));
+    assert_says(&site.run("failback", &[]), 2, &["two clusters are running"]);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn the_first_backend_is_lost_again_just_after_the_cluster_went_back() {
+    for options in [&[][..], &["--source-lost"]] {
+        let (site, old, new) = cloned("lost-again", &[], "");
+        site.done("promote", &["--source-lost"]);
+        site.done("failback", &[]);
+        site.done("promote", options);
+        std::fs::remove_dir_all(&old.folder).unwrap();
+        assert_eq!(site.run("gate", &[]).code, Some(1), "{options:?}");
+        assert_says(&site.run("failback", &[]), 2, &["promote --to dst --source-lost"]);
+        assert_says(&site.run("promote", &["--to", "dst", "--source-lost"]), 0, &["PROMOTED", "no pipeline kept"]);
+        assert_eq!(site.run("gate", &[]).code, Some(0), "{options:?}");
+        site.done("failback", &[]);
+        assert_same(&new.dump(now_us()), &old.dump(now_us()));
+    }
 }
 
 fn other_name() -> Item {

@@ -17,6 +17,7 @@ use uuid::Uuid;
 
 use crate::config::{Config, Pipeline};
 use crate::ops::direction;
+use crate::ops::local::Local;
 use crate::ops::route::Route;
 use crate::ops::status::inspect;
 
@@ -35,17 +36,15 @@ pub(crate) async fn read(route: &Route) -> Result<Option<Promotion>> {
     let is_named =
         matches!(&promotion.role, PromotedRole::Live { pipelines, .. } if pipelines.contains(&route.pipeline.name));
     let is_other = !is_named && inspect(route).await?.is_some();
-    Ok((!is_other).then_some(promotion))
+    // A backend that was lost while its cluster moved back still has its record. If the source is silent now, only the
+    // machine that has promoted the source knows better.
+    let left = remembered(&direction::opposite_folder(route));
+    Ok((!is_other && Some(promotion.at) > left).then_some(promotion))
 }
 
-/// Returns whether auth servers may start on the destination. If that was lost while the cluster moved back, it still
-/// has its promotion record. Then only the source knows better, and the machine that has promoted the source.
-///
-/// # Errors
-/// When the destination does not answer.
-pub(crate) async fn is_live(config: &Config, pipeline: &Pipeline) -> Result<bool> {
-    let left = direction::opposite_folder(config, pipeline).read(PROMOTED).and_then(|at| at.parse().ok());
-    Ok(read(&Route::open(config, pipeline)?).await?.is_some_and(|promotion| Some(promotion.at) > left))
+/// Returns when this machine has last promoted the destination of the pipeline with this folder.
+pub(crate) fn remembered(local: &Local) -> Option<Timestamp> {
+    local.read(PROMOTED)?.parse().ok()
 }
 
 /// Returns the command that makes the destination of `route` live as it is, or else its source.
