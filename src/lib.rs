@@ -19,6 +19,7 @@ mod ops;
 mod registry;
 mod replicator;
 
+pub use driftless_core::endpoint::Side;
 pub use driftless_core::error::{Error, Fault, Result};
 pub use driftless_core::model::Level;
 #[cfg(feature = "dynamodb")]

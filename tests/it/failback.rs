@@ -174,7 +174,11 @@ fn a_repeated_failback_says_only_what_is_true_now() {
     site.done("failback", &["-p", "again-back"]);
     assert_same(&new.dump(now_us()), &old.dump(now_us()));
     assert_says(&site.run("journal ls", &["-p", "again-back"]), 0, &["again-back"]);
-    assert_says(&site.run("restore", &["--at", "now", "-p", "again-back"]), 2, &["`name: again-back`"]);
+    assert_says(
+        &site.run("restore", &["--at", "2096-01-01T00:00:00Z", "-p", "again-back"]),
+        2,
+        &["`name: again-back`"],
+    );
     old.put(&heartbeat("auth-a"));
     assert_says(&site.run("failback", &[]), 2, &["two clusters are running"]);
 }

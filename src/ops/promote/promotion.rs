@@ -15,7 +15,6 @@ use driftless_engine::pipeline::Demote;
 use jiff::{SignedDuration, Timestamp};
 use uuid::Uuid;
 
-use crate::config::{Config, Pipeline};
 use crate::ops::direction;
 use crate::ops::local::Local;
 use crate::ops::route::Route;
