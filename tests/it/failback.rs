@@ -142,7 +142,7 @@ fn no_option_copies_a_harmed_live_backend_over_the_old_one() {
     };
     new.delete("/authorities/host/example.com");
     refused("the live backend is damaged");
-    new.query("delete from kv");
+    new.run("delete from kv");
     refused("the live backend is empty");
     assert_says(&site.run("promote", &["--source-lost"]), 2, &["start no auth server", "--to src"]);
     cluster_items().iter().for_each(|one| new.put(one));
