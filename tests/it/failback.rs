@@ -90,7 +90,7 @@ fn from_postgresql_to_dynamodb_and_back() {
 #[ignore = "make test-long"]
 fn raw_tables_fail_back() {
     let (old, new) = (PgDb::empty(pg::primary(), "failback_old"), PgDb::empty(pg::primary(), "failback_new"));
-    old.run("create table t (id int primary key); insert into t values (1)");
+    old.run("create table t (id serial primary key); insert into t default values");
     let side = |db: &PgDb, more| format!("{{type: postgresql, conn_string: {:?}, layout: raw{more}}}", db.url());
     let site = Site::new(
         "failback-raw",
@@ -102,6 +102,9 @@ fn raw_tables_fail_back() {
     new.run("insert into t values (2)");
     site.done("promote", &[]);
     assert_eq!(old.run("select sum(id) from t"), "3");
+    old.run("truncate t");
+    assert_says(&site.run("failback", &["--replace-copy"]), 2, &["the live backend is empty"]);
+    assert_eq!(new.run("select sum(id) from t"), "3");
 }
 
 #[test]
@@ -145,6 +148,7 @@ fn no_option_copies_a_harmed_live_backend_over_the_old_one() {
     new.run("delete from kv");
     refused("the live backend is empty");
     assert_says(&site.run("promote", &["--source-lost"]), 2, &["start no auth server", "--to src"]);
+    assert_says(&site.run("gate", &[]), 2, &["start no auth server"]);
     cluster_items().iter().for_each(|one| new.put(one));
     new.put(&other_name());
     refused("it holds another cluster");
@@ -157,8 +161,11 @@ fn no_option_copies_a_harmed_live_backend_over_the_old_one() {
 #[test]
 fn another_cluster_in_the_old_backend_is_replaced_on_request() {
     let (site, old, new) = cloned("failback-other", &[], "");
+    let back = |why| assert_says(&site.run("promote", &["--to", "src", "--source-lost"]), 2, &[why]);
+    back("was never promoted");
     site.done("promote", &["--source-lost"]);
     old.put(&other_name());
+    back("another cluster than the promoted one");
     site.done("failback", &["--replace-copy"]);
     assert_same(&new.dump(now_us()), &old.dump(now_us()));
 }
@@ -186,16 +193,19 @@ fn a_repeated_failback_says_only_what_is_true_now() {
 #[test]
 #[ignore = "make test-long"]
 fn the_first_backend_is_lost_again_just_after_the_cluster_went_back() {
-    for options in [&[][..], &["--source-lost"]] {
+    for is_planned in [true, false] {
         let (site, old, new) = cloned("lost-again", &[], "");
         site.done("promote", &["--source-lost"]);
         site.done("failback", &[]);
-        site.done("promote", options);
+        let away = if is_planned { new.folder.clone() } else { site.folder().join("away") };
+        std::fs::rename(&new.folder, &away).unwrap();
+        site.done("promote", if is_planned { &[] } else { &["--source-lost"] });
+        std::fs::rename(&away, &new.folder).unwrap();
         std::fs::remove_dir_all(&old.folder).unwrap();
-        assert_eq!(site.run("gate", &[]).code, Some(1), "{options:?}");
+        assert_eq!(site.run("gate", &[]).code, Some(1), "{is_planned}");
         assert_says(&site.run("failback", &[]), 2, &["promote --to dst --source-lost"]);
         assert_says(&site.run("promote", &["--to", "dst", "--source-lost"]), 0, &["PROMOTED", "no pipeline kept"]);
-        assert_eq!(site.run("gate", &[]).code, Some(0), "{options:?}");
+        assert_eq!(site.run("gate", &[]).code, Some(0), "{is_planned}");
         site.done("failback", &[]);
         assert_same(&new.dump(now_us()), &old.dump(now_us()));
     }

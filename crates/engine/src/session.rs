@@ -150,8 +150,8 @@ async fn run_phases(
         Err(error) if error.fault().is_recoverable() && was_consistent => Vec::new(),
         tables => tables?,
     };
-    if was_consistent && !claimed.foreign && !tables.is_empty() {
-        waiting("the source to show its cluster", Box::pin(preflight::refuse_lost_cluster(pipeline))).await?;
+    if was_consistent && !claimed.foreign {
+        waiting("the source to show its cluster", Box::pin(preflight::refuse_lost_cluster(pipeline, &tables))).await?;
     }
     if !matches!(plan, Plan::Begin { .. }) {
         covered_tables::prove(claimed, lanes, &tables).await?;

@@ -94,7 +94,7 @@ pub(crate) async fn compare_seed(pipeline: &Pipeline) -> Result<Option<SampleCom
     // Accept the same cluster even if few rows match: after a failover, items in the old region may have other
     // revisions.
     match trust::kinship(pipeline, None).await? {
-        trust::Kinship::SameCluster(_) => return Ok(Some(sample)),
+        trust::Kinship::SameCluster(..) => return Ok(Some(sample)),
         trust::Kinship::Other(fact) => pipeline.admit(UPDATE, fact)?,
         trust::Kinship::Unknown => {}
     }

@@ -3,8 +3,11 @@
 //! To a comparison, a source that is empty, damaged, rolled back or another one looks as if rows had been deleted. The
 //! replica may then hold the only good data. So each resync, repair and promotion asks here first.
 
+use std::sync::Arc;
+
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, CheckpointEntry, PartitionId, PipelineRecord, Position};
+use driftless_core::model::{Batch, CheckpointEntry, PartitionId, PipelineRecord, Position, Table};
+use driftless_core::store::Store;
 
 use super::{UPDATE, holds_any};
 use crate::admit::Fact;
@@ -14,8 +17,8 @@ use crate::plan;
 
 /// How the source is related to the replica.
 pub(super) enum Kinship {
-    /// Both hold the same cluster. With the keys of its vital items.
-    SameCluster(Vec<String>),
+    /// Both hold the same cluster. With its table, and the keys of its vital items.
+    SameCluster(Arc<Table>, Vec<String>),
     Other(Fact),
     /// Nothing says that the replica has another source.
     Unknown,
@@ -36,11 +39,11 @@ pub async fn distrust(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> R
         Kinship::Other(fact) => Some(fact),
         // The operator has chosen this past state from a journal.
         _ if pipeline.source_identity.is_none() => None,
-        Kinship::SameCluster(vital) => missing(pipeline, &vital).await?,
+        Kinship::SameCluster(table, vital) => missing(pipeline, &table, &vital).await?,
         Kinship::Unknown => {
             let is_emptied = pipeline.settings.mode != Mode::Overlay
-                && !holds_any(&*pipeline.source_store).await?
-                && holds_any(&*pipeline.sink_store).await?;
+                && !holds_records(&*pipeline.source_store).await?
+                && holds_records(&*pipeline.sink_store).await?;
             is_emptied.then_some(Fact::EmptySource)
         }
     };
@@ -83,13 +86,15 @@ pub(crate) async fn refuse_other_source(pipeline: &Pipeline, record: Option<&Pip
 
 /// Fails if the source has lost the replica's cluster while no session ran, because its stream would now bring the
 /// deletes. Passes if the source does not answer.
-pub(crate) async fn refuse_lost_cluster(pipeline: &Pipeline) -> Result<()> {
-    if pipeline.source_identity.is_none() || pipeline.converter.identity_key().is_none() {
+pub(crate) async fn refuse_lost_cluster(pipeline: &Pipeline, tables: &[Arc<Table>]) -> Result<()> {
+    let (Some(_), Some(key), Some(table)) =
+        (&pipeline.source_identity, pipeline.converter.identity_key(), tables.last())
+    else {
         return Ok(());
-    }
+    };
     let found = async {
-        match kinship(pipeline, None).await? {
-            Kinship::SameCluster(vital) => missing(pipeline, &vital).await,
+        match compare_clusters(pipeline, table, key).await? {
+            Kinship::SameCluster(table, vital) => missing(pipeline, &table, &vital).await,
             Kinship::Other(fact) => Ok(Some(fact)),
             Kinship::Unknown => Ok(None),
         }
@@ -106,7 +111,15 @@ pub(super) async fn kinship(pipeline: &Pipeline, record: Option<&PipelineRecord>
         let is_other = known.is_some_and(|(record, identity)| !plan::may_come_from(&record.checkpoints(), &identity));
         return Ok(if is_other { Kinship::Other(Fact::OtherSource) } else { Kinship::Unknown });
     };
-    let [source, sink] = get_both(pipeline, &[key]).await?;
+    match pipeline.source_store.tables().await?.last() {
+        Some(table) => compare_clusters(pipeline, table, key).await,
+        None => Ok(Kinship::Unknown),
+    }
+}
+
+/// Compares the items under `key`, which identifies a cluster.
+async fn compare_clusters(pipeline: &Pipeline, table: &Arc<Table>, key: &[u8]) -> Result<Kinship> {
+    let [source, sink] = get_both(pipeline, table, &[key]).await?;
     let id = |rows: &Batch, from_sink| {
         rows.rows().next().map_or(Ok(None), |row| pipeline.converter.identity(row, from_sink))
     };
@@ -114,17 +127,27 @@ pub(super) async fn kinship(pipeline: &Pipeline, record: Option<&PipelineRecord>
         (_, None) => Kinship::Unknown,
         (None, Some(_)) => Kinship::Other(Fact::ClusterGone),
         (source, sink) if source != sink => Kinship::Other(Fact::OtherCluster),
-        _ => Kinship::SameCluster(pipeline.converter.vital_keys(sink.row(0))?),
+        _ => Kinship::SameCluster(Arc::clone(table), pipeline.converter.vital_keys(sink.row(0))?),
     })
 }
 
+/// Whether a table of `store` has a row. Sequences do not count: they outlive a `truncate`.
+async fn holds_records(store: &dyn Store) -> Result<bool> {
+    for range in store.ranges(1).await? {
+        if !range.table.is_pseudo() && super::has_rows(store, &range).await? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Names the `vital` items that are intact in the replica, and not at the source.
-async fn missing(pipeline: &Pipeline, vital: &[String]) -> Result<Option<Fact>> {
+async fn missing(pipeline: &Pipeline, table: &Arc<Table>, vital: &[String]) -> Result<Option<Fact>> {
     if vital.is_empty() {
         return Ok(None);
     }
     let keys: Vec<_> = vital.iter().map(String::as_bytes).collect();
-    let ([source, sink], mut lost) = (get_both(pipeline, &keys).await?, Vec::new());
+    let ([source, sink], mut lost) = (get_both(pipeline, table, &keys).await?, Vec::new());
     for key in vital {
         let is_intact = |rows: &Batch, from_sink| {
             rows.rows()
@@ -139,12 +162,9 @@ async fn missing(pipeline: &Pipeline, vital: &[String]) -> Result<Option<Fact>> 
 }
 
 /// Reads `keys` from the source and from the sink of a key-value layout.
-async fn get_both(pipeline: &Pipeline, keys: &[&[u8]]) -> Result<[Batch; 2]> {
-    let Some(table) = pipeline.source_store.tables().await?.pop() else {
-        return Ok([Batch::unpooled(), Batch::unpooled()]);
-    };
-    let source = pipeline.source_store.get(&table, keys, Batch::unpooled()).await?;
-    Ok([source, pipeline.sink_store.get(&table, keys, Batch::unpooled()).await?])
+async fn get_both(pipeline: &Pipeline, table: &Arc<Table>, keys: &[&[u8]]) -> Result<[Batch; 2]> {
+    let source = pipeline.source_store.get(table, keys, Batch::unpooled()).await?;
+    Ok([source, pipeline.sink_store.get(table, keys, Batch::unpooled()).await?])
 }
 
 /// Returns the checkpoint entries that record the source's identity and lineage.
