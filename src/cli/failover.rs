@@ -164,7 +164,14 @@ pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> R
     let mut has_logged = false;
     loop {
         let mut closed = None;
-        let read = |pipeline| async move { promote::promotion::read(&Route::open(config, pipeline)?).await };
+        let read = |pipeline| async move {
+            let route = Route::open(config, pipeline)?;
+            let promotion = promote::promotion::read(&route).await?;
+            if promotion.is_some() {
+                promote::refuse_harmed_since(&route).await?;
+            }
+            Result::Ok(promotion)
+        };
         let firsts = || config.replicas().into_iter().map(|slices| &slices[0]);
         for (pipeline, promotion) in firsts().zip(join_all(firsts().map(read)).await) {
             match promotion {

@@ -31,7 +31,7 @@ where
         1 => ("debug", "warn"),
         _ => ("trace", "warn"),
     };
-    let filter = EnvFilter::new(format!("warn,aws_config={aws},driftless={level}"));
+    let filter = EnvFilter::new(format!("warn,aws_config={aws},aws_runtime={aws},driftless={level}"));
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).with_ansi(colours);
     // If logging is already set up in this process (tests), the first setup stays.
     match format {

@@ -96,7 +96,7 @@ pub(super) fn reversed_objects(pipeline: &ObjectPipeline) -> ObjectPipeline {
     let ObjectPipeline { name, src, dst, announced_by, .. } = pipeline.clone();
     ObjectPipeline {
         name: back_name(&name),
-        is_reversed: true,
+        is_reversed: !pipeline.is_reversed,
         src: dst,
         dst: src,
         announced_by: announced_by.as_deref().map(back_name),

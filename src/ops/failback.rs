@@ -92,7 +92,8 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
         }
     }
     if !turning.is_empty() {
-        copy_objects(&before).await;
+        let object_pipelines = after.object_pipelines.iter().map(direction::reversed_objects).collect();
+        copy_objects(&Config { object_pipelines, ..after.clone() }).await;
     }
     let is_alone = running.pipelines.len() == routes.len();
     let pipelines = Pipelines::open(&Arc::new(running), &[])?;

@@ -90,7 +90,7 @@ pub(super) async fn head(route: &Route) -> Result<Checkpoint> {
     in_time(route, route.source.source.head()).await
 }
 
-async fn in_time<T>(route: &Route, request: impl Future<Output = Result<T>>) -> Result<T> {
+pub(super) async fn in_time<T>(route: &Route, request: impl Future<Output = Result<T>>) -> Result<T> {
     let silent = |_| Error::transient(format!("no answer within {} s", route.timing.limits.answer.as_secs_f64()));
     tokio::time::timeout(route.timing.limits.answer, request).await.map_err(silent)?
 }

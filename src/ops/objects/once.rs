@@ -210,9 +210,8 @@ pub(crate) async fn promote(route: &ObjectRoute, answer: &Result<()>, is_used: b
         receipt.warnings.push(what.to_owned());
     }
     if !is_whole && !dry_run {
-        receipt
-            .warnings
-            .push(format!("to fetch missing objects later: `driftless failback`, or `driftless clone -p {name}`"));
+        let clone = if receipt.failback { String::new() } else { format!(", or `driftless clone -p {name}`") };
+        receipt.warnings.push(format!("to fetch missing objects later: `driftless failback`{clone}"));
     }
     receipt.seconds = begun.elapsed().as_secs_f64();
     receipt

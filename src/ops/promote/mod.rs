@@ -33,7 +33,7 @@ use crate::ops::reasons::Reasons;
 use crate::ops::route::Route;
 use crate::ops::status::Seen;
 use crate::ops::view::{State, View, was_consistent};
-use crate::ops::{owner, shared, standby, status};
+use crate::ops::{direction, owner, shared, standby, status};
 
 pub(crate) mod catch_up;
 pub(crate) mod promotion;
@@ -127,16 +127,15 @@ impl Replica {
 }
 
 /// Fails if a promoted backend no longer has a cluster. Nobody must be told to start auth servers there.
-async fn refuse_harmed_since(route: &Route) -> Result<()> {
+pub(crate) async fn refuse_harmed_since(route: &Route) -> Result<()> {
     if !route.is_cluster()
         || cluster::read_authorities(&*route.whole_sink, &*route.codecs[1]).await?.refusals().is_empty()
     {
         return Ok(());
     }
     Err(Error::config(format!(
-        "cannot promote {}: {} was promoted, and has since lost the cluster's name or an authority; start no auth \
+        "cannot use {}: it was promoted, and has since lost the cluster's name or an authority; start no auth \
          server there. To go back to the state that the other backend has, run {}",
-        route.id,
         route.sink.place,
         promotion::command(route, Side::Source)
     )))
@@ -200,6 +199,10 @@ impl Observed {
             None if is_lost && holds_older_state(route).await? => {
                 receipt.warn(STALE);
                 refusals.extend(other_writer(route).await?);
+                refusals.extend(not_the_predecessor(route, receipt).await);
+            }
+            None if route.pipeline.is_reversed => {
+                refusals.push("nothing was copied back yet; run `driftless failback` first".to_owned())
             }
             _ => {
                 let why: Reasons = view.reasons.iter().filter(|one| **one != Reason::Incomplete).cloned().collect();
@@ -236,6 +239,19 @@ async fn holds_older_state(route: &Route) -> Result<bool> {
         return Ok(route.is_cluster() && route.source.topic.is_none());
     }
     Ok(route.is_cluster() || route.pipeline.is_audit() || any_row(&*route.whole_sink, |_| Ok(true)).await?)
+}
+
+/// Returns a refusal if the source's promotion record shows that its cluster did not come from the destination.
+async fn not_the_predecessor(route: &Route, receipt: &Receipt) -> Option<String> {
+    let source = route.source_as_sink.as_ref().filter(|_| receipt.source != Source::Silent)?;
+    match status::in_time(route, source.promotion()).await.ok()? {
+        None => (route.pipeline.is_reversed
+            && matches!(receipt.source, Source::Healthy | Source::Written)
+            && promotion::remembered(&direction::opposite_folder(route)).is_none())
+        .then(|| "`dst` was never promoted, so `src` is live already".to_owned()),
+        Some(promoted) => (promoted.is_live() && promoted.cluster? != receipt.contents.id?.to_string())
+            .then(|| "this backend holds another cluster than the promoted one".to_owned()),
+    }
 }
 
 /// Returns a refusal if another pipeline has its record in the destination. Only that record says whether the data is

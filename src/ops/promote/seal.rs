@@ -13,7 +13,7 @@ use super::Replica;
 use crate::config::Config;
 use crate::ops::owner::{self, Ownership};
 use crate::ops::promote::catch_up::own;
-use crate::ops::promote::{Receipt, contents, promotion};
+use crate::ops::promote::{Receipt, Source, contents, promotion};
 use crate::ops::route::Route;
 use crate::ops::view::was_consistent;
 use crate::ops::{status, unchosen_readers};
@@ -61,8 +61,9 @@ pub(super) async fn seal(
         }
         receipt.seconds += begun.elapsed().as_secs_f64();
         let role = PromotedRole::Live { pipelines: with.clone(), receipt: serde_json::json!(receipt) };
-        let warning =
-            promotion::set_live(&owned[0].0, role, receipt.contents.id.or(cluster), receipt.source_used).await?;
+        // Also close the gate of a source that answers and is not used.
+        let answers = !matches!(receipt.source, Source::Silent | Source::OtherCluster);
+        let warning = promotion::set_live(&owned[0].0, role, receipt.contents.id.or(cluster), answers).await?;
         receipt.warnings.extend(warning);
         failpoint::reach("promote-marked");
     }

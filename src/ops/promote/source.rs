@@ -39,8 +39,8 @@ impl Probed {
 /// Returns the worst state among the sources of `slices`. If the operator has declared the source lost, the answer is
 /// only news, and may take no longer than a silent source does.
 pub(super) async fn probe(config: &Config, slices: &[Pipeline], source_lost: bool) -> Result<Probed> {
-    let limit = if source_lost { config.timing.limits.answer } else { config.timing.limits.progress };
-    let one = |pipeline| async move { Result::Ok(ask(config, &Route::open(config, pipeline)?, limit, true).await) };
+    let one =
+        |pipeline| async move { Result::Ok(ask(config, &Route::open(config, pipeline)?, source_lost, true).await) };
     let all = try_join_all(slices.iter().map(one)).await?;
     let has_topic = all.iter().all(|one| one.has_topic);
     Ok(Probed { has_topic, ..all.into_iter().max_by_key(|one| one.state).unwrap_or_default() })
@@ -48,7 +48,7 @@ pub(super) async fn probe(config: &Config, slices: &[Pipeline], source_lost: boo
 
 /// Fails if a source that was healthy can no longer be trusted.
 pub(super) async fn refuse_changed(config: &Config, pipeline: &Pipeline) -> Result<()> {
-    let found = ask(config, &Route::open(config, pipeline)?, config.timing.limits.progress, false).await;
+    let found = ask(config, &Route::open(config, pipeline)?, false, false).await;
     admit(
         &format!("promote {}", pipeline.name),
         objection(found.state, found.detail.as_deref()),
@@ -65,10 +65,25 @@ pub(super) fn objection(state: Source, detail: Option<&str>) -> Option<Fact> {
     }
 }
 
-async fn ask(config: &Config, route: &Route, limit: Duration, watches: bool) -> Probed {
-    let mut found = Probed::default();
+async fn ask(config: &Config, route: &Route, is_lost: bool, watches: bool) -> Probed {
+    /// LIMIT: how often a source that still answers gets more time. A far one needs it.
+    const EXTENSIONS: u32 = 3;
+    let (limits, mut found) = (config.timing.limits, Probed::default());
+    let (limit, extensions) = if is_lost { (limits.answer, 0) } else { (limits.progress, EXTENSIONS) };
     found.set(Source::Silent, format!("no answer within {} s", limit.as_secs_f64()));
-    if let Ok(Err(error)) = tokio::time::timeout(limit, Box::pin(examine(config, route, watches, &mut found))).await {
+    let late = async {
+        for left in (0..=extensions).rev() {
+            tokio::time::sleep(limit).await;
+            if left > 0 && status::head(route).await.is_err() {
+                break;
+            }
+        }
+    };
+    let examined = tokio::select! {
+        examined = Box::pin(examine(config, route, watches, &mut found)) => examined,
+        () = late => Ok(()),
+    };
+    if let Err(error) = examined {
         found.set(if error.fault() == Fault::Corrupt { Source::Damaged } else { Source::Silent }, error.to_string());
     }
     found
