@@ -9,7 +9,7 @@ use driftless_core::error::Result;
 use driftless_core::model::{Batch, CheckpointEntry, PartitionId, PipelineRecord, Position, Table};
 use driftless_core::store::Store;
 
-use super::{UPDATE, holds_any};
+use super::UPDATE;
 use crate::admit::Fact;
 use crate::mode::Mode;
 use crate::pipeline::Pipeline;
