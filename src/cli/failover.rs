@@ -170,7 +170,7 @@ pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> R
             if promotion.is_some() {
                 promote::refuse_harmed_since(&route).await?;
             }
-            Result::Ok(promotion)
+            Ok::<_, Error>(promotion)
         };
         let firsts = || config.replicas().into_iter().map(|slices| &slices[0]);
         for (pipeline, promotion) in firsts().zip(join_all(firsts().map(read)).await) {

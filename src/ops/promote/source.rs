@@ -1,7 +1,5 @@
 //! Finds out which state a source is in: healthy, silent, still written, or no longer the cluster. Only reads.
 
-use std::time::Duration;
-
 use driftless_core::error::{Fault, Result};
 use driftless_core::model::{Micros, time};
 use driftless_core::pages::any_row;
