@@ -115,7 +115,14 @@ pub(crate) async fn drill(
         problems: refusals
             .into_iter()
             .chain(standby_errors)
-            .chain(config.standby.unreadable.iter().filter(|one| one.level != Level::Error).map(|one| one.what.clone()))
+            .chain(
+                config
+                    .standby
+                    .unreadable
+                    .iter()
+                    .filter(|one| one.level != Level::Error || slices[0].is_reversed)
+                    .map(|one| one.what.clone()),
+            )
             .chain(unusable(&contents))
             .chain(other_pins(&state, &contents))
             .collect(),

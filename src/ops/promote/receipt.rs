@@ -70,6 +70,7 @@ pub struct Receipt {
     /// The copy has every change of the source up to this time; null if that is unknown.
     pub last_change: Option<String>,
     /// Whether these two are estimates, because this machine has not followed all of the source.
+    #[serde(default)]
     pub data_at_risk_estimated: bool,
     /// What the copy holds.
     #[serde(flatten)]
