@@ -132,15 +132,17 @@ fn with_rights(error: Error) -> Error {
 
 /// Fails unless the source of `pipeline` answers. A folder that is not mounted must not become the replica.
 async fn refuse_absent(config: &Config, pipeline: &Pipeline) -> Result<()> {
+    if config.permissions.replace_copy {
+        return Ok(());
+    }
     let old = Route::open(config, direction::origin(config, pipeline)?)?;
-    match status::head(&old).await {
-        Err(error) if !config.permissions.replace_copy => Err(Error::transient(format!(
+    status::head(&old).await.map(drop).map_err(|error| {
+        Error::transient(format!(
             "cannot fail back to {}: {error}; try again when it is back. If it was deleted, add `--replace-copy` to \
              create it",
             old.source.place
-        ))),
-        _ => Ok(()),
-    }
+        ))
+    })
 }
 
 /// Fails if a promotion has moved the cluster away from the source of `route`, and the destination has lost its record

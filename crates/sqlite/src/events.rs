@@ -14,6 +14,7 @@ use crate::fault::fault;
 use crate::log::{Event, LogPosition, LogState};
 use crate::reader::View;
 use crate::rows::{Key, Rows};
+use crate::schema::has_table;
 use crate::time;
 
 const ATTEMPT: &str = "read table events";
@@ -35,18 +36,15 @@ pub(crate) fn log_state(view: &View<'_>, cursor: &LogPosition, now: i128) -> Res
     // `driftless_lane` has a row.
     let is_true = |sql| view.connection.prepare_cached(sql)?.query_row([], |row| row.get::<_, bool>(0));
     let is_written_by_us = || {
-        Ok(is_true("select exists (select 1 from sqlite_master where name = 'driftless_lane')")?
-            && is_true("select exists (select 1 from driftless_lane)")?)
+        Ok(has_table(view.connection, "driftless_lane")? && is_true("select exists (select 1 from driftless_lane)")?)
     };
     let counts = !view.inside.is_wal() && !is_written_by_us().map_err(|error| fault(ATTEMPT, error))?;
-    let control_commit =
-        || match is_true("select exists (select 1 from sqlite_master where name = 'driftless_control')")? {
-            true => view
-                .connection
-                .prepare_cached("select max(rowid) from driftless_control")?
-                .query_row([], |row| row.get(0)),
-            false => Ok(None),
-        };
+    let control_commit = || match counts && has_table(view.connection, "driftless_control")? {
+        true => {
+            view.connection.prepare_cached("select max(rowid) from driftless_control")?.query_row([], |row| row.get(0))
+        }
+        false => Ok(None),
+    };
     let next = event(view, "select id, created from events where id > ?1 order by id limit 1", [signed(cursor.id)?])?;
     Ok(LogState {
         ends: first.zip(last),

@@ -32,7 +32,7 @@ pub(crate) async fn holds_data(pipeline: &Pipeline) -> Result<bool> {
         compare_seed(pipeline).await?;
         return Ok(false);
     }
-    let Some(range) = first_range_with_rows(pipeline.sink_store.as_ref()).await? else { return Ok(false) };
+    let Some(range) = first_range_with_rows(pipeline.sink_store.as_ref(), |_| true).await? else { return Ok(false) };
     let admitted = pipeline.admit(OPEN, Fact::ForeignData(range.table.name.clone()));
     if admitted.is_err() && pipeline.sink.inspect(&settings.id).await?.is_some() {
         return Err(Error::transient("cannot open the destination: another process began to fill it in the meantime"));
@@ -112,12 +112,12 @@ pub(crate) fn needs_source_check(plan: &Plan, foreign: bool) -> bool {
 
 /// Returns whether a store has a row within the pipeline's scope.
 async fn holds_any(store: &dyn Store) -> Result<bool> {
-    Ok(first_range_with_rows(store).await?.is_some())
+    Ok(first_range_with_rows(store, |_| true).await?.is_some())
 }
 
-async fn first_range_with_rows(store: &dyn Store) -> Result<Option<Range>> {
+async fn first_range_with_rows(store: &dyn Store, counts: fn(&Range) -> bool) -> Result<Option<Range>> {
     for range in store.ranges(1).await? {
-        if has_rows(store, &range).await? {
+        if counts(&range) && has_rows(store, &range).await? {
             return Ok(Some(range));
         }
     }

@@ -133,12 +133,7 @@ async fn compare_clusters(pipeline: &Pipeline, table: &Arc<Table>, key: &[u8]) -
 
 /// Whether a table of `store` has a row. Sequences do not count: they outlive a `truncate`.
 async fn holds_records(store: &dyn Store) -> Result<bool> {
-    for range in store.ranges(1).await? {
-        if !range.table.is_pseudo() && super::has_rows(store, &range).await? {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    Ok(super::first_range_with_rows(store, |range| !range.table.is_pseudo()).await?.is_some())
 }
 
 /// Names the `vital` items that are intact in the replica, and not at the source.

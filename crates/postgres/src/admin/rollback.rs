@@ -49,10 +49,11 @@ pub(crate) async fn sign(
     let Some(reached) = reached.iter().find_map(|(_, at)| Lsn::of(at).ok()?) else { return Ok(None) };
     let client = endpoint.borrow().await?;
     let (flushed, slot) = (head::flushed(&client).await?, slot::inspect(&client, &options.slot()).await?);
-    let is_standby = client.query_one_scalar("select pg_catalog.pg_is_in_recovery()", &[]).await;
-    let is_standby: bool = is_standby.map_err(|error| translate(&error, "ask whether the server is a standby"))?;
+    let failed = |error| translate(&error, "ask whether the server is a standby");
+    let is_lagging_standby = flushed < reached
+        && client.query_one_scalar("select pg_catalog.pg_is_in_recovery()", &[]).await.map_err(failed)?;
     client.give_back();
-    if flushed < reached && is_standby {
+    if is_lagging_standby {
         // It may still get the rest from its primary, or from the archive.
         return Err(Error::transient(format!(
             "cannot use the source: its server is a standby at {flushed}, and the replica is at {reached}; let it \
