@@ -11,6 +11,7 @@ use driftless_testkit::pg;
 use driftless_testkit::program::Site;
 use driftless_testkit::scale::{figure, pick};
 use driftless_testkit::teleport::items;
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::super::kills::{Histogram, killed};
@@ -47,6 +48,10 @@ fn dynamodb_to_etcd_and_back() {
 }
 
 fn route(name: &str, middle: impl FnOnce(&'static Dynamo) -> Side) {
+    // The writer keeps its pace whatever the destination takes. Four emulators on two cores take less than that, and
+    // then each kill leaves a larger backlog than the one before.
+    static ONE_EMULATOR: Mutex<()> = Mutex::new(());
+    let _turn = ONE_EMULATOR.lock();
     let begun = Instant::now();
     let server = own();
     let source = Side::dynamo(server, "first", Some(&items(pick(600, 100_000))));
