@@ -36,7 +36,8 @@ pub use tokio_util::sync::CancellationToken;
 
 pub use self::config::{Config, Pipeline};
 pub use self::ops::failback::FailedBack;
-pub use self::ops::failover::Failover;
+pub use self::ops::failover::{Failover, FailoverOptions};
+pub use self::ops::hold::Held;
 pub use self::ops::job::{Job, VerifyOptions};
 pub use self::ops::outcome::{CheckResult, Copied, Verified};
 pub use self::ops::promote::{Objects, Receipt, Source};

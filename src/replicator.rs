@@ -10,7 +10,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::ops::failback::{self, FailedBack};
-use crate::ops::failover::Failover;
+use crate::ops::failover::{Failover, FailoverOptions};
+use crate::ops::hold::{self, Held};
 use crate::ops::job::{Job, VerifyOptions};
 use crate::ops::outcome::{CheckResult, Copied, Verified};
 use crate::ops::run::Pipelines;
@@ -108,29 +109,29 @@ impl Replicator {
         Ok(all)
     }
 
-    /// Finds out what a promotion of all replicas would do. [`Failover::promote`] then does it. With `source_lost`, it
-    /// uses no source, whatever that answers.
+    /// Finds out what a promotion of all replicas would do. [`Failover::promote`] then does it.
     ///
     /// # Errors
-    /// If a replica does not answer. Config, if a cluster would get two live backends.
-    pub async fn prepare_failover(&self, source_lost: bool) -> Result<Failover> {
-        self.prepare_failover_to(None, source_lost).await
-    }
-
-    /// Like [`Replicator::prepare_failover`], but promotes this `side` of the configuration as it is written, whichever
-    /// way the pipelines run now.
-    ///
-    /// # Errors
-    /// The same.
-    pub async fn prepare_failover_to(&self, side: Option<Side>, source_lost: bool) -> Result<Failover> {
+    /// If a replica does not answer. Config, if a cluster would get two live backends, or if the journal lacks the
+    /// state.
+    pub async fn prepare_failover(&self, options: FailoverOptions) -> Result<Failover> {
         tracing::info!("asking both sides; a silent source takes {} s", self.config.timing.limits.answer.as_secs_f64());
         let mut directions = Box::pin(direction::read(&self.written, true)).await;
-        match side {
+        match options.to {
             Some(Side::Source) => directions = direction::all_reversed(&self.written),
             Some(Side::Sink) => directions.values_mut().for_each(|is_reversed| *is_reversed = false),
             None => {}
         }
-        Box::pin(Failover::prepare(&direction::apply(&self.written, &directions)?, source_lost)).await
+        Box::pin(Failover::prepare(&direction::apply(&self.written, &directions)?, options)).await
+    }
+
+    /// Accepts the changes that the brake holds. Returns the name of each held pipeline, and what was held.
+    ///
+    /// # Errors
+    /// If a replica does not answer. Config, if the changes leave no cluster, without
+    /// [`crate::Permissions::replace_copy`].
+    pub async fn resume(&self) -> Result<Vec<(String, Held)>> {
+        Box::pin(hold::resume(&self.config)).await
     }
 
     /// After a promotion, turns the pipelines around, and makes the old backends a complete replica. The next promotion

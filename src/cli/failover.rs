@@ -23,15 +23,18 @@ use crate::config::Config;
 use crate::ops::direction;
 #[cfg(feature = "sqlite")]
 use crate::ops::drill::{self, Program, Rehearsal};
+use crate::ops::failover::FailoverOptions;
+use crate::ops::hold::Held;
 use crate::ops::promote::{self, Receipt, Source};
 use crate::ops::route::Route;
 use crate::{Failover, Permissions, Replicator, ops};
 
 /// Promotes all pipelines of `replicator`, or shows what that would do.
 pub(super) async fn promote(replicator: &Replicator, options: &Promote, printer: Printer) -> Result<Exit> {
-    let Promote { source_lost, servers_stopped, force, .. } = *options;
-    let given = Permissions { source_lost, servers_stopped, force, ..Permissions::default() };
-    let failover = replicator.prepare_failover_to(options.to, source_lost).await?;
+    let Promote { to, at, servers_stopped, force, accept_held, .. } = *options;
+    let source_lost = options.source_lost || at.is_some();
+    let mut given = Permissions { source_lost, servers_stopped, force, accept_held, ..Permissions::default() };
+    let mut failover = replicator.prepare_failover(FailoverOptions { to, source_lost, at }).await?;
     let print = |receipt: &Receipt| printer.event("receipt", receipt, &receipt::text(receipt));
     if options.dry_run {
         failover.previews().try_for_each(print)?;
@@ -40,6 +43,18 @@ pub(super) async fn promote(replicator: &Replicator, options: &Promote, printer:
             printer.text("Dry run: nothing speaks against this promotion, and nothing was changed.\n")?;
         }
         return Ok(Exit::Done);
+    }
+    let undecided = failover.previews().find(|receipt| receipt.awaits_choice() && !accept_held).cloned();
+    if let Some(preview @ Receipt { held: Some(Held { hold, .. }), .. }) = &undecided {
+        let (shown, back) = (receipt::text(preview), hold.way_back());
+        if !std::io::stdin().is_terminal() {
+            print(preview)?;
+        } else if ask_yes_no(&back, &format!("{shown}\nPromote the state before the damage ({back})?"))? {
+            given.source_lost = true;
+            failover = replicator.prepare_failover(FailoverOptions { to, source_lost: true, at: hold.before }).await?;
+        } else {
+            given.accept_held = ask_yes_no("--accept-held", "Apply all held changes, and promote that state?")?;
+        }
     }
     let confirmed = confirm(&failover, given)?;
     let promoted = failover.promote(confirmed, print).await?;
@@ -86,6 +101,21 @@ fn confirm(failover: &Failover, mut given: Permissions) -> Result<Permissions> {
     let question = format!("{used}\nThese auth servers may still write to the source. Have you stopped them for good?");
     given.servers_stopped = given.servers_stopped || (!used.is_empty() && ask_yes_no("--servers-stopped", &question)?);
     Ok(given)
+}
+
+pub(super) async fn resume(replicator: &Replicator, printer: Printer) -> Result<Exit> {
+    let all = replicator.oriented().await?.resume().await?;
+    for (name, held) in &all {
+        let text = format!(
+            "{name}: accepted; `driftless run` applies the changes\n{}\n",
+            receipt::held_lines(held).join("\n")
+        );
+        printer.event("resumed", &json!({ "name": name, "held": held }), &text)?;
+    }
+    if all.is_empty() && !printer.json {
+        printer.text("The brake holds nothing.\n")?;
+    }
+    Ok(Exit::Done)
 }
 
 pub(super) async fn failback(replicator: &Replicator, print_iam: bool, printer: Printer) -> Result<Exit> {

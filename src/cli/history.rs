@@ -122,6 +122,7 @@ fn events(before: &Status, now: &Status) -> Vec<String> {
     let is_first = !has_been_consistent(before);
     add_if(is_first && !before.is_settled && now.is_settled, "The replica is complete.".to_owned());
     add_if(now.gaps > before.gaps, "The replica lacked changes, so a resync began.".to_owned());
+    add_if(before.phase != Phase::Held && now.phase == Phase::Held, "The brake has tripped.".to_owned());
     let is_followed = matches!(now.phase, Phase::CatchingUp | Phase::Following);
     add_if(before.phase == Phase::Gap && is_followed, "The resync has ended.".to_owned());
     let repaired = now.repaired.saturating_sub(before.repaired);

@@ -111,10 +111,11 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
             config.standby.operator_role = options.operator_role.clone().or(config.standby.operator_role);
             block_on(Box::pin(failover::promote(&Replicator::new(config)?, options, printer)))
         }
+        Command::Resume(options) => {
+            block_on(failover::resume(&replacing(&options.target, options.replace_copy)?, printer))
+        }
         Command::Failback(options) => {
-            let permissions = Permissions { replace_copy: options.replace_copy, ..Permissions::default() };
-            let config = Config { permissions, ..require_rows(load(&options.target)?)? };
-            block_on(failover::failback(&Replicator::new(config)?, options.print_iam, printer))
+            block_on(failover::failback(&replacing(&options.target, options.replace_copy)?, options.print_iam, printer))
         }
         #[cfg(feature = "sqlite")]
         Command::Drill(options) => {
@@ -226,6 +227,12 @@ fn load_to_write(target: &Target, overwrite: Overwrite, replace_copy: bool, take
     let Overwrite { overwrite_live_cluster } = overwrite;
     let permissions = Permissions { overwrite_live_cluster, replace_copy, takeover, ..Permissions::default() };
     Ok(Config { permissions, ..load(target)? })
+}
+
+/// Opens the pipelines for a command whose only permission is `--replace-copy`.
+fn replacing(target: &Target, replace_copy: bool) -> Result<Replicator> {
+    let permissions = Permissions { replace_copy, ..Permissions::default() };
+    Replicator::new(Config { permissions, ..require_rows(load(target)?)? })
 }
 
 /// Reads the configuration of `restore` or `replay`. These never reverse a pipeline: they would write to its `src`.

@@ -61,6 +61,13 @@ fn headline(pipelines: &[PipelineInfo<'_>], now: Micros) -> Headline {
         let what = "No pipeline runs in this process. If this process stands by, open the page of the active one.";
         return made("warn", "Unknown", what.to_owned());
     }
+    if let Some(PipelineInfo { status, .. }) = active.iter().find(|shown| shown.status.phase == Phase::Held) {
+        return made(
+            "bad",
+            "Held",
+            format!("The replica of {} waits for your decision: {}.", status.name, reasons(status)),
+        );
+    }
     if let Some(PipelineInfo { status, .. }) = active.iter().find(|shown| is_source_silent(&shown.status)) {
         return without_source(status, now);
     }
@@ -111,7 +118,7 @@ fn section(shown: &PipelineInfo<'_>, now: Micros) -> Value {
     let (state, walk) = (State::from(status), &status.walk);
     let class = match state {
         State::Passive => "ok",
-        State::SourceSilent | State::DestinationStalled => "bad",
+        State::SourceSilent | State::DestinationStalled | State::Held => "bad",
         _ if unready.is_some() => "warn",
         _ => "ok",
     };

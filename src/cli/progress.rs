@@ -157,7 +157,7 @@ fn sentence(status: &Status, rows: f64, changes: f64, elapsed: Duration) -> Stri
             let why = if why.is_empty() { why } else { format!("; {why}") };
             format!("{word}: lag {lag}, {} changes/s{why}", per_second(changes))
         }
-        Phase::Starting | Phase::Passive | Phase::Stopped => match reasons(status) {
+        Phase::Starting | Phase::Passive | Phase::Held | Phase::Stopped => match reasons(status) {
             why if why.is_empty() => State::from(status).to_string(),
             why => format!("{}: {why}", State::from(status)),
         },

@@ -2,8 +2,10 @@
 
 use driftless_teleport::cluster::Contents;
 use driftless_teleport::freeze::shell_word;
+use driftless_teleport::rewind::Consequences;
 
 use crate::cli::print::number;
+use crate::ops::hold::Held;
 use crate::{Confirmed, FailedBack, Receipt, Step};
 
 /// Formats what a promotion did, or would do.
@@ -37,6 +39,22 @@ pub(super) fn text(receipt: &Receipt) -> String {
         format!("  source          {}{unused}", receipt.source.describe(receipt.source_detail.as_deref())),
         format!("  data at risk    (RPO) {risk}"),
     ];
+    if let Some(held) = &receipt.held {
+        lines.extend(held_lines(held));
+        lines.extend(
+            (receipt.held_left_out && receipt.rewind.is_none())
+                .then(|| "                  these changes are left out".to_owned()),
+        );
+    }
+    if let Some(Consequences { revived, kept_locks, bots }) = &receipt.rewind {
+        for (label, names, advice) in [
+            ("REVIVED", revived, "; remove again what was removed on purpose"),
+            ("newer locks", kept_locks, "; they are kept"),
+            ("BOTS", bots, "; Teleport will lock those that joined with a token, so join them again"),
+        ] {
+            lines.extend((!names.is_empty()).then(|| format!("  {label:15} {}{advice}", names.join(", "))));
+        }
+    }
     lines.extend(contents_lines(&receipt.contents));
     let servers = if receipt.promoted { "must be stopped" } else { "still running?" };
     for (label, all) in [
@@ -48,6 +66,16 @@ pub(super) fn text(receipt: &Receipt) -> String {
         lines.extend(all.iter().map(|text| format!("  {label:15} {text}")));
     }
     lines.join("\n") + "\n"
+}
+
+/// Formats why the brake holds changes, and which.
+pub(super) fn held_lines(Held { hold, writes, deletes, .. }: &Held) -> Vec<String> {
+    let mut lines = vec![format!("  HELD            since {:.0}, because {}", hold.since, hold.damage)];
+    for (label, counts) in [("held writes", writes), ("held deletes", deletes)] {
+        let counts: Vec<_> = counts.iter().map(|(class, count)| format!("{} {class}", number(*count))).collect();
+        lines.extend((!counts.is_empty()).then(|| format!("  {label:15} {}", counts.join(", "))));
+    }
+    lines
 }
 
 /// Formats the receipt of a pipeline that copies objects.

@@ -60,7 +60,7 @@ pub(crate) fn start_metrics() -> Result<PrometheusHandle> {
 }
 
 /// All values of the label `state` of `driftless_state`.
-const STATES: [&str; 9] = [
+const STATES: [&str; 10] = [
     "starting",
     "source_silent",
     "destination_stalled",
@@ -69,6 +69,7 @@ const STATES: [&str; 9] = [
     "catching_up",
     "following",
     "gap",
+    "held",
     "stopped",
 ];
 

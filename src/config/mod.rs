@@ -22,6 +22,7 @@ use driftless_core::timing::Timing;
 use driftless_core::yaml::tree::{self, Value};
 use driftless_core::yaml::{Context, Environment, Process, Section, expand};
 use driftless_engine::admit::Permissions;
+pub use driftless_engine::brake::Threshold;
 pub use driftless_teleport::filter::classes::Class;
 pub use driftless_teleport::filter::rules::Rules;
 pub use objects::ObjectPipeline;

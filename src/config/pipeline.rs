@@ -8,6 +8,7 @@ use driftless_core::endpoint::{Manage, Settings, Side};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Layout, Retention, Slice};
 use driftless_core::yaml::{Secret, Section};
+use driftless_engine::brake::Threshold;
 use driftless_teleport::filter::rules::Rules;
 
 use crate::config::{rules, side};
@@ -40,6 +41,8 @@ pub struct Pipeline {
     pub snapshot: Snapshot,
     /// The local log between source and sink.
     pub journal: Journal,
+    /// When the brake holds changes; `None` turns it off. By default it is on for a cluster's state.
+    pub brake: Option<Threshold>,
     /// Bytes of WAL that a PostgreSQL source may keep for the pipeline.
     pub max_retained: u64,
     /// What driftless may create at the source.
@@ -114,6 +117,7 @@ pub(super) fn read(section: &Section<'_>, registry: &Registry) -> Result<Pipelin
         reader: section.text("reader")?.unwrap_or(name),
         lanes: lanes(section)?,
         journal: journal(section, usual.journal)?,
+        brake: brake(section, usual.brake)?,
         rules: rules::read(section, &*usual.src)?,
         parallel: read_parallel(section, usual.parallel)?,
         force: section.boolean("force")?.unwrap_or(usual.force),
@@ -221,6 +225,7 @@ impl Pipeline {
         };
         Self {
             name: name.to_owned(),
+            brake: (src.layout() == Layout::Cluster && !dst.is_topic()).then(Threshold::default),
             src,
             dst,
             shares: Vec::new(),
@@ -257,6 +262,12 @@ impl Pipeline {
             _ if self.src.layout() == Layout::Raw && !self.rules.is_empty() => {
                 wrong("rules", "work only in Teleport's layout")
             }
+            _ if self.brake.is_some() && self.dst.is_topic() => {
+                wrong("brake", "belongs to the pipeline that applies the topic")
+            }
+            _ if self.brake.is_some() && self.is_audit() => {
+                wrong("brake", "is needless for audit events, whose deletes are never copied")
+            }
             _ if self.parallel == 0 => wrong("parallel", "must be at least 1"),
             _ => Ok(()),
         }
@@ -283,7 +294,9 @@ impl Pipeline {
                 let lanes = matches!(self.lanes, Lanes::Fixed(2..));
                 // A reader keeps its journal when the pipeline that it was named after is removed.
                 let is_shared = self.shares.len() > 1 || (self.reader != self.name && !self.src.is_topic());
-                self.src.traits().forgets || lanes || is_shared
+                // `promote --at` needs a cluster's history.
+                let is_cluster = self.src.layout() == Layout::Cluster && !self.src.is_topic();
+                self.src.traits().forgets || lanes || is_shared || is_cluster
             }
         }
     }
@@ -342,6 +355,17 @@ fn journal(section: &Section<'_>, mut journal: Journal) -> Result<Journal> {
     journal.old_keys = old.into_iter().map(|key| Secret::new(key, None)).collect();
     keys.finish()?;
     Ok(journal)
+}
+
+fn brake(section: &Section<'_>, usual: Option<Threshold>) -> Result<Option<Threshold>> {
+    let Some(keys) = section.section("brake")? else { return Ok(usual) };
+    let Threshold { percent, min_items } = Threshold::default();
+    let threshold = Threshold {
+        percent: keys.number("percent", 0, 100)?.map_or(percent, |percent| percent as u8),
+        min_items: keys.number("min_items", 1, 1 << 40)?.map_or(min_items, i64::unsigned_abs),
+    };
+    let is_enabled = keys.boolean("enabled")?.unwrap_or(usual.is_some());
+    keys.finish().map(|()| is_enabled.then_some(threshold))
 }
 
 fn manage(section: &Section<'_>, mut manage: Manage) -> Result<Manage> {

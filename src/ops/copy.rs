@@ -14,7 +14,7 @@ use crate::config::{Config, Pipeline};
 use crate::ops::outcome::Copied;
 use crate::ops::promote::promotion;
 use crate::ops::route::Route;
-use crate::ops::{owner, pair, pins, work};
+use crate::ops::{hold, owner, pair, pins, work};
 
 /// Copies the source once, as it is now. Also works if the source's changes cannot be followed.
 ///
@@ -56,6 +56,7 @@ pub(crate) async fn copy(
     let demotion = promotion::demotion(&route);
     let work = Work { demotion, ..work::pipeline(&route, config, owner, status, stop) };
     let Some(copied) = once(work, &route).await? else { return Ok(None) };
+    hold::edit(&route, |_| None).await?;
     if config.permissions.replace_copy {
         pins::forget(&route.local);
     }

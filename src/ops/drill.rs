@@ -35,6 +35,7 @@ use crate::ops::copy::copy;
 use crate::ops::local::Local;
 use crate::ops::promote::{self, Receipt};
 use crate::ops::route::Route;
+use crate::ops::scratch::Scratch;
 use crate::ops::standby::isolated;
 use crate::ops::{owner, pins};
 
@@ -132,11 +133,9 @@ pub(crate) async fn drill(
         seconds: 0.0,
     };
     if rehearsal.problems.is_empty() {
-        let local = Local::new(&config.state_dir.join(&pipeline.name), "drill");
-        let Some(_lock) = owner::acquire(&local)? else {
+        let Some(scratch) = Scratch::new(&state, "drill")? else {
             return Err(refused("another `drill` of this pipeline is running; wait until it ends".to_owned()));
         };
-        let scratch = Scratch::new(&local)?;
         let config = scratch.copy(pipeline, stop.clone()).await?;
         tokio::select! {
             biased;
@@ -158,28 +157,11 @@ fn stopped() -> Error {
     Error::transient("the drill was stopped before its end; its files are removed")
 }
 
-/// The folder with the scratch copy and the server's files. Removed when this value is dropped.
-struct Scratch {
-    dir: PathBuf,
-}
-
 impl Scratch {
-    /// Creates an empty folder. Removes what an earlier `drill` has left there.
-    fn new(local: &Local) -> Result<Self> {
-        let failed = |error| Error::config(format!("cannot create {}", local.dir().display())).because(error);
-        let dir = std::path::absolute(local.file("scratch")).map_err(failed)?;
-        if dir.exists() {
-            fs::remove_dir_all(&dir).map_err(failed)?;
-        }
-        fs::create_dir(&dir).map_err(failed)?;
-        Ok(Self { dir })
-    }
-
     /// Copies the destination of `pipeline` here. Returns a configuration whose destination is the scratch copy.
     async fn copy(&self, pipeline: &Pipeline, stop: CancellationToken) -> Result<Config> {
-        let side = |name| Arc::new(driftless_sqlite::Options::new(self.dir.join(name)));
         let config = |one| Config { state_dir: self.dir.join("state"), ..Config::new([one]) };
-        let mut fill = Pipeline::new("drill", Arc::clone(&pipeline.dst), side("backend"));
+        let mut fill = Pipeline::new("drill", Arc::clone(&pipeline.dst), self.backend()?);
         // Without integrations, the server cannot act on other systems, such as a chat or a cloud account.
         fill.rules.drop = vec![Class::Presence, Class::Integrations];
         let filling = config(fill);
@@ -243,22 +225,6 @@ impl Scratch {
             return Err(format!("the auth server has signed no certificate: {why}"));
         }
         Ok(())
-    }
-
-    /// Removes the folder.
-    fn remove(&self) -> Result<()> {
-        let folder = self.dir.parent().unwrap_or(&self.dir);
-        fs::remove_dir_all(folder).map_err(|error| {
-            let what = format!("cannot remove {}; remove it by hand, because it holds private keys", folder.display());
-            Error::transient(what).because(error)
-        })
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        // If this fails, the next `drill` or `forget` removes the folder.
-        drop(self.remove());
     }
 }
 

@@ -1,15 +1,28 @@
 //! The promotion of all pipelines of a configuration: first a preview, then the deed.
 
+use driftless_core::endpoint::Side;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Layout, Slice};
 use driftless_engine::admit::Permissions;
 use futures_util::future::{join_all, try_join_all};
+use jiff::Timestamp;
 
 use crate::config::{Config, Pipeline};
 use crate::ops::objects::{ObjectRoute, once};
 use crate::ops::promote::{self, Receipt, Replica};
 use crate::ops::route::Route;
 use crate::ops::standby::Promoted;
+
+/// Which state a promotion makes the live one. By default, the newest one, in the side that is the replica.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct FailoverOptions {
+    /// The side of the configuration as it is written, whichever way the pipelines run now.
+    pub to: Option<Side>,
+    /// Use no source, whatever it answers.
+    pub source_lost: bool,
+    /// Set a cluster's state back to this time, from the journal. Implies `source_lost`.
+    pub at: Option<Timestamp>,
+}
 
 /// A promotion that is checked, and has changed nothing yet.
 pub struct Failover {
@@ -22,7 +35,8 @@ pub struct Failover {
 }
 
 impl Failover {
-    pub(crate) async fn prepare(config: &Config, source_lost: bool) -> Result<Self> {
+    pub(crate) async fn prepare(config: &Config, options: FailoverOptions) -> Result<Self> {
+        let source_lost = options.source_lost || options.at.is_some();
         // These permissions are for copies. Here they would hide a running server, or let a wrong source in.
         let config = Config { permissions: Permissions::default(), ..config.without_captures()? };
         refuse_conflicts(&config).await?;
@@ -32,7 +46,8 @@ impl Failover {
             try_join_all(config.replicas().into_iter().map(|slices| Box::pin(Replica::preview(
                 &config,
                 slices,
-                source_lost
+                source_lost,
+                options.at
             )))),
             join_all(routes.iter().map(|route| Box::pin(once::probe(route)))),
         );
@@ -48,13 +63,16 @@ impl Failover {
     }
 
     /// Fails if a preview has a refusal, or needs a permission that is not `confirmed`: [`Permissions::source_lost`],
-    /// [`Permissions::servers_stopped`] or [`Permissions::force`].
+    /// [`Permissions::servers_stopped`], [`Permissions::accept_held`] or [`Permissions::force`].
     ///
     /// # Errors
     /// Config, with the first reason and its remedy.
     pub fn admit(&self, confirmed: Permissions) -> Result<()> {
-        let confirmed = Permissions { source_lost: confirmed.source_lost || self.source_lost, ..confirmed };
-        self.replicas.iter().try_for_each(|replica| replica.admit(confirmed))
+        self.replicas.iter().try_for_each(|replica| replica.admit(self.permissions(confirmed)))
+    }
+
+    fn permissions(&self, confirmed: Permissions) -> Permissions {
+        Permissions { source_lost: confirmed.source_lost || self.source_lost, ..confirmed }
     }
 
     /// Makes every check of [`Failover::promote`] that needs no write.
@@ -77,7 +95,8 @@ impl Failover {
         mut done: impl FnMut(&Receipt) -> Result<()> + Send,
     ) -> Result<Promoted> {
         self.admit(confirmed)?;
-        Box::pin(promote::promote(&self.config, &mut self.replicas, &mut done)).await?;
+        let confirmed = self.permissions(confirmed);
+        Box::pin(promote::promote(&self.config, &mut self.replicas, confirmed, &mut done)).await?;
         self.promote_objects(false).await.iter().try_for_each(done)?;
         Ok(Promoted { config: self.config, replicas: self.replicas })
     }

@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Batch, Checkpoint, Micros, Op, PartitionId, Position, Steps};
+use driftless_core::yaml::units;
 use driftless_journal::past::Bound as Resolved;
 use driftless_journal::{
     self, Cursor, Disk, Fetched, Keys, Note, Reader, SegmentInfo, Snapshot, list as segments, snapshots, verify_beside,
@@ -118,16 +119,14 @@ impl std::str::FromStr for Bound {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        if let Ok(time) = text.parse::<jiff::Timestamp>() {
+        if let Some(time) = units::moment(text, jiff::Timestamp::now()) {
             return Ok(Self::Time(time.as_microsecond()));
         }
         let (partition, position) = text.split_at(text.rfind('@').unwrap_or(0));
         // `status` writes a space between partition and position.
         let partition = partition.trim_end();
         let position = position.parse().map_err(|_| {
-            Error::config(format!(
-                "cannot read {text:?}: it is neither a time such as 2026-04-01T12:10:30Z nor a position such as @42"
-            ))
+            Error::config(format!("cannot read {text:?}: it is neither {} nor a position such as @42", units::MOMENT))
         })?;
         Ok(Self::Position((!partition.is_empty()).then(|| PartitionId::new(partition)), position))
     }

@@ -56,6 +56,7 @@ fn sentence(reason: &Reason) -> String {
         | Reason::Problem(text)
         | Reason::Waiting(text)
         | Reason::Differs(text) => text.clone(),
+        Reason::Held(hold) => hold.to_string(),
         Reason::Unwritten(1) => "1 change was received and is not in the replica yet".into(),
         Reason::Preparing => "preparing the source".into(),
         Reason::Copying => "copying all rows".into(),

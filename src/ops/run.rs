@@ -34,7 +34,7 @@ use crate::ops::route::{Followed, Route};
 use crate::ops::shared::reader;
 use crate::ops::status::inspect;
 use crate::ops::view::was_consistent;
-use crate::ops::{control, halt_on, opposite, owner, pair, pins, remote_head, work};
+use crate::ops::{control, halt_on, hold, opposite, owner, pair, pins, remote_head, work};
 
 /// LIMIT: while a side is unreachable, driftless logs only one failed attempt out of this many, about one a minute. An
 /// outage of a day must not fill the log.
@@ -177,6 +177,7 @@ impl Pipelines {
         let (stop, statuses) = (CancellationToken::new(), self.statuses());
         let one_ended = async {
             while statuses.iter().all(|(status, _)| status.get().phase != Phase::Stopped) {
+                statuses.iter().try_for_each(|(status, _)| hold::refuse_held(&status.get()))?;
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
             Err(Error::transient("a pipeline has stopped; try again"))

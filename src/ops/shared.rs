@@ -3,17 +3,19 @@
 //! The slot, the publication and the journal are named after the reader. The configuration names it, so every machine
 //! uses the same ones, whatever its `state_dir` holds.
 //!
-//! By default, a pipeline reads through a journal if it shares its source or has several lanes, or if the source soon
-//! forgets its changes.
+//! By default, a pipeline reads through a journal if it copies a cluster's state, shares its source or has several
+//! lanes, or if the source soon forgets its changes.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Finding, Level, Micros};
+use driftless_core::model::{Batch, Checkpoint, Finding, Layout, Level, Micros};
 use driftless_core::timing::wall_clock;
 use driftless_journal::relay::{Ack, Relay, RelaySettings, Snapshots};
-use driftless_journal::{Disk, Eviction, Folder, Key, Keys, OnDamage, Options, Retention, check, past};
+use driftless_journal::{
+    Disk, Eviction, Fetched, Folder, Key, Keys, OnDamage, Options, Reader, Retention, check, past,
+};
 
 use crate::config::{Config, Pipeline};
 use crate::ops::local::Local;
@@ -126,6 +128,33 @@ impl Log {
         let pipelines = if shares.is_empty() { vec![pipeline.name.clone()] } else { shares };
         Ok(Self { name: name.to_owned(), pipelines, folder, disk, keys: keys(pipeline)? })
     }
+
+    /// Folds the journal's changes into `state`, from where `open` begins. Also returns the error that kept it from
+    /// reading to the end. Runs on a thread where waiting for the disk blocks no other task.
+    pub(crate) async fn fold<T: Send + 'static>(
+        self,
+        open: impl FnOnce(Arc<dyn Disk>, Keys) -> Result<Reader> + Send + 'static,
+        mut state: T,
+        visit: impl Fn(&mut T, &Batch) + Send + 'static,
+    ) -> Result<(T, Option<Error>)> {
+        let read = move |state: &mut T| {
+            let through = Reader::settled(&*self.disk);
+            let mut reader = open(self.disk, self.keys)?;
+            loop {
+                let mut batch = Batch::unpooled();
+                match reader.next(&mut batch, 1 << 20, through)? {
+                    Fetched::Run => visit(state, &batch),
+                    Fetched::Page(_) | Fetched::Note(_) => {}
+                    Fetched::End | Fetched::Torn(_) => return Ok(()),
+                }
+            }
+        };
+        let folded = tokio::task::spawn_blocking(move || {
+            let error = read(&mut state).err();
+            (state, error)
+        });
+        folded.await.map_err(|_| Error::bug("cannot read the journal: the reader has panicked"))
+    }
 }
 
 /// Returns the position up to which the journal of a pipeline has all changes. `None` if the pipeline has no journal.
@@ -152,7 +181,7 @@ fn end(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Option<Checkpoint>> {
     if driftless_journal::list(disk)?.iter().all(|segment| segment.last < segment.first) {
         return Ok(None);
     }
-    let through = driftless_journal::Reader::settled(&**disk);
+    let through = Reader::settled(&**disk);
     past::find_point(disk, keys, &past::Bound::End, through).map(|place| Some(place.at))
 }
 
@@ -191,6 +220,10 @@ pub(crate) fn findings(config: &Config, pipeline: &Pipeline) -> Vec<Finding> {
     };
     let folder = folder(config, pipeline);
     let mut found = check::check(&folder, &keys, expected);
+    if pipeline.src.layout() == Layout::Cluster && pipeline.journal.key.is_none() {
+        let advice = "set `key` in `journal` to the output of `openssl rand -hex 32`, and keep that key off this disk";
+        found.push(Finding::warning("the journal holds the cluster's private keys, and is not encrypted", advice));
+    }
     if pipeline.src.traits().is_billed && expected.snapshot_every.is_some() {
         let what =
             "driftless reads the whole table every `snapshot_every`, which costs as many read units as a full copy";

@@ -20,7 +20,7 @@ use crate::ops::control::{self, Process};
 use crate::ops::reasons::Reasons;
 use crate::ops::route::Route;
 use crate::ops::view::{State, View, positions, was_consistent};
-use crate::ops::{owner, promote, work};
+use crate::ops::{hold, owner, promote, work};
 
 /// How often to poll the pipeline's record.
 const POLL: Duration = Duration::from_millis(250);
@@ -39,7 +39,8 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
         Process::Unresponsive => (State::Unresponsive, vec![Reason::Unresponsive]),
         Process::Absent => (State::Stopped, Vec::new()),
     };
-    let (seen, mut head, promotion) = tokio::join!(Seen::read(&route), head(&route), promote::promotion::read(&route));
+    let (seen, mut head, promotion, hold) =
+        tokio::join!(Seen::read(&route), head(&route), promote::promotion::read(&route), hold::pending(&route));
     let seen = match seen {
         Err(error) if state == State::Starting => {
             return Ok(View::new(&pipeline.name, state, [Reason::Failed(error.to_string())]));
@@ -82,6 +83,10 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
     }
     view.reasons.extend(route.local.differences(&route.sides()).map(Reason::Differs));
     view.reasons.extend(route.local.end_reason().filter(|_| view.state == State::Stopped).map(Reason::Ended));
+    if let Ok(Some(hold)) = hold {
+        (view.state, view.consistent, view.lag_seconds, view.lag_changes) = (State::Held, false, None, None);
+        view.reasons = std::iter::once(Reason::Held(hold.into())).chain(view.reasons.iter().cloned()).collect();
+    }
     view.reasons.extend(head.err().map(|error| Reason::SourceFailed(error.to_string())));
     Ok(view)
 }

@@ -7,6 +7,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model;
 use driftless_core::model::time;
 use driftless_core::telemetry::waits::waiting;
+use driftless_engine::admit::{Fact, admit};
 use driftless_engine::clock::RealClock;
 use driftless_engine::diff::compare::Difference;
 use driftless_engine::diff::verify;
@@ -21,7 +22,7 @@ use crate::ops::outcome::Verified;
 use crate::ops::route::Route;
 use crate::ops::run::REPAIR_STOPPED;
 use crate::ops::view::positions;
-use crate::ops::{copy, owner, remote_head, status, work};
+use crate::ops::{copy, hold, owner, remote_head, status, work};
 
 /// LIMIT: how long a repair may take. It reads both sides once, which takes less than a day.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -89,6 +90,8 @@ pub(crate) async fn verify(config: &Config, pipeline: &Pipeline, repair: bool, s
 /// Otherwise this process claims the pipeline.
 async fn repair_copy(config: &Config, pipeline: &Pipeline) -> Result<u64> {
     let mut route = Route::open(config, pipeline)?;
+    let held = hold::pending(&route).await?.map(|hold| Fact::Held(hold.to_string()));
+    admit(&format!("repair {}", route.id), held, config.permissions)?;
     let repaired = control::ask(&route.local, Request::Repair, REPAIR_TIMEOUT);
     if let Some(answer) = waiting("the running process to compare both sides and repair the replica", repaired).await? {
         let other = "cannot ask the running process for a repair: it runs another version of driftless; restart it";
@@ -123,7 +126,7 @@ async fn repair_copy(config: &Config, pipeline: &Pipeline) -> Result<u64> {
         result = &mut running => return Err(result.err().unwrap_or_else(gone)),
         answer = answer => answer,
     };
-    // If the pipeline drops the request, it is about to end with the reason.
+    // If the pipeline drops the request, it is about to end with the reason, or to hold.
     let Ok(tally) = answer else {
         stop.cancel();
         return Err(running.await.err().unwrap_or_else(gone));
@@ -133,12 +136,14 @@ async fn repair_copy(config: &Config, pipeline: &Pipeline) -> Result<u64> {
         // that record.
         let whole = async {
             while !shared.get().consistent {
+                hold::refuse_held(&shared.get())?;
                 tokio::time::sleep(POLL).await;
             }
+            Result::Ok(())
         };
         tokio::select! {
             result = &mut running => return Err(result.err().unwrap_or_else(gone)),
-            () = waiting("the replica to catch up with the source", whole) => {}
+            whole = waiting("the replica to catch up with the source", whole) => whole?,
         }
     }
     stop.cancel();

@@ -32,6 +32,8 @@ pub enum State {
     DestinationStalled,
     /// The source has lost changes that the destination lacks; a resync is running.
     Gap,
+    /// The brake holds the changes, until an operator runs `resume` or `promote`.
+    Held,
     /// The process does not answer; it may be frozen.
     Unresponsive,
     /// No process runs the pipeline.
@@ -52,6 +54,7 @@ impl From<Phase> for State {
             Phase::CatchingUp => Self::CatchingUp,
             Phase::Following => Self::Following,
             Phase::Gap => Self::Gap,
+            Phase::Held => Self::Held,
             Phase::Stopped => Self::Stopped,
         }
     }
@@ -246,6 +249,7 @@ pub(crate) fn unready(status: &Status, budget: std::time::Duration) -> Option<St
         Phase::Stopped => "stopped".to_owned(),
         Phase::Passive => "standing by while another process owns the pipeline".to_owned(),
         Phase::Snapshot => "the initial snapshot is under way".to_owned(),
+        Phase::Held => "held".to_owned(),
         Phase::Gap => "resyncing after a gap".to_owned(),
         Phase::CatchingUp | Phase::Following => {
             let lag = match status.lag {
@@ -269,6 +273,7 @@ pub(crate) fn reasons(status: &Status) -> Reasons {
     // Under load, a topic is always a few seconds behind.
     let delay = Some(status.delay.as_secs()).filter(|seconds| *seconds >= 5 && status.silence.is_zero());
     let others = [
+        status.hold.clone().filter(|_| status.phase == Phase::Held).map(|hold| Reason::Held(hold.into())),
         delay.map(Reason::TopicBehind),
         backlog(status),
         status.reason.clone(),
@@ -295,7 +300,7 @@ fn outage(status: &Status) -> Vec<Reason> {
         Phase::CatchingUp | Phase::Following => {
             vec![silent, if status.drained { Reason::Drained } else { Reason::Draining }]
         }
-        Phase::Starting | Phase::Snapshot | Phase::Gap => vec![silent],
+        Phase::Starting | Phase::Snapshot | Phase::Gap | Phase::Held => vec![silent],
     }
 }
 

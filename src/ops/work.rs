@@ -41,6 +41,8 @@ pub(super) fn pipeline(
             memory: memory_share(config),
             parallel: configured.parallel,
             mode: route.mode(),
+            // The operator has chosen a past state from a journal.
+            brake: configured.brake.filter(|_| route.whole_source.is_some()),
             permissions: Permissions {
                 force: given.force || configured.force,
                 prune: given.prune || configured.prune,
@@ -58,6 +60,7 @@ pub(super) fn pipeline(
         converter: Arc::clone(&route.converter),
         guard: route.guard().map(|guard| Arc::new(guard) as _),
         demotion: None,
+        control: route.sink.control.clone(),
         replaced: replaced(route).filter(|_| starts_with_diff),
         clock: Arc::new(RealClock::default()),
         host: Arc::new(ThreadHost::new(tokio::runtime::Handle::current())),

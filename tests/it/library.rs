@@ -41,7 +41,12 @@ fn a_program_checks_copies_runs_verifies_and_promotes() {
     let promote = |source_lost| {
         let confirmed = Permissions { source_lost, ..Permissions::default() };
         runtime.block_on(async {
-            replicator.prepare_failover(false).await?.promote(confirmed, |_| Ok(())).await.map(drop)
+            replicator
+                .prepare_failover(driftless::FailoverOptions::default())
+                .await?
+                .promote(confirmed, |_| Ok(()))
+                .await
+                .map(drop)
         })
     };
     assert_eq!(promote(false).unwrap_err().fault(), Fault::Config);

@@ -6,6 +6,7 @@ use crate::{programs, report, sources};
 fn is_pure(path: &str) -> bool {
     const ENGINE: &[&str] = &[
         "admit.rs",
+        "brake.rs",
         "diff/compare.rs",
         "flow/ended_partitions.rs",
         "flow/frontier.rs",

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
-use crate::model::{Promotion, document};
+use crate::model::{Hold, Promotion, document};
 use crate::source::Fut;
 
 /// Stores the control record of a destination: a few kilobytes of JSON. A destination without one cannot be promoted.
@@ -36,6 +36,9 @@ pub struct ControlRecord {
     /// The last failback of each pipeline, by its name in the configuration.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub turns: BTreeMap<String, Turn>,
+    /// The pipelines whose changes the brake holds, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub holds: BTreeMap<String, Hold>,
     /// The text from which the record was decoded.
     #[serde(skip)]
     seen: Option<String>,
@@ -61,15 +64,44 @@ impl ControlRecord {
         Ok(Self { seen: Some(text), ..record })
     }
 
+    /// Lets `edit` set, change or remove the hold of `pipeline`, and writes the record if that has changed it. Returns
+    /// the hold as it is then.
+    ///
+    /// # Errors
+    /// If the destination does not answer, or if other processes keep writing the record.
+    pub async fn edit_hold(
+        store: &dyn ControlStore,
+        pipeline: &str,
+        edit: impl Fn(Option<Hold>) -> Option<Hold> + Sync,
+    ) -> Result<Option<Hold>> {
+        /// LIMIT: each partition of a topic may write at the same moment, and one succeeds in each round.
+        const ROUNDS: u32 = 64;
+        for _ in 0..ROUNDS {
+            let mut record = Self::read(store).await?;
+            let known = record.holds.remove(pipeline);
+            let hold = edit(known.clone());
+            record.holds.extend(hold.clone().map(|hold| (pipeline.to_owned(), hold)));
+            if hold == known || record.swap(store).await? {
+                return Ok(hold);
+            }
+        }
+        Err(contended())
+    }
+
     /// Writes the record back to the `store` from which it was read.
     ///
     /// # Errors
     /// Transient, if another process has written it since, or if the destination does not answer.
-    pub async fn write(mut self, store: &dyn ControlStore) -> Result<()> {
-        self.version = self.version.wrapping_add(1);
-        if store.swap(self.seen.as_deref(), &document::encode(&self)).await? {
-            return Ok(());
-        }
-        Err(Error::transient("cannot write the control record: another process has just changed it; try again"))
+    pub async fn write(self, store: &dyn ControlStore) -> Result<()> {
+        if self.swap(store).await? { Ok(()) } else { Err(contended()) }
     }
+
+    async fn swap(mut self, store: &dyn ControlStore) -> Result<bool> {
+        self.version = self.version.wrapping_add(1);
+        store.swap(self.seen.as_deref(), &document::encode(&self)).await
+    }
+}
+
+fn contended() -> Error {
+    Error::transient("cannot write the control record: another process has just changed it; try again")
 }

@@ -61,3 +61,16 @@ pub async fn any_row(store: &dyn Store, mut is_match: impl FnMut(Row<'_>) -> Res
     }
     Ok(false)
 }
+
+/// Calls `visit` with each row of a store.
+///
+/// # Errors
+/// When the store cannot be read.
+pub async fn each_row(store: &dyn Store, mut visit: impl FnMut(Row<'_>) + Send) -> Result<()> {
+    any_row(store, |row| {
+        visit(row);
+        Ok(false)
+    })
+    .await
+    .map(drop)
+}

@@ -28,6 +28,8 @@ pub struct Permissions {
     pub source_lost: bool,
     /// Promote although servers have recently written to the source: the operator has stopped them.
     pub servers_stopped: bool,
+    /// Apply the changes that the brake holds.
+    pub accept_held: bool,
 }
 
 /// An observation that speaks against a write.
@@ -49,6 +51,8 @@ pub enum Fact {
     DamagedSource(String),
     /// The source has gone back in time. The text has the sign.
     RolledBack(String),
+    /// The brake holds changes. The text says why, and names the choices.
+    Held(String),
     /// Another program has added items to the copy since the last `clone`.
     AddedItems {
         /// Their number.
@@ -88,8 +92,8 @@ impl Permissions {
             | Fact::OtherSource
             | Fact::OtherCluster
             | Fact::ClusterGone
-            | Fact::DamagedSource(_)
-            | Fact::RolledBack(_) => self.replace_copy,
+            | Fact::DamagedSource(_) => self.replace_copy,
+            Fact::RolledBack(_) | Fact::Held(_) => self.replace_copy || self.accept_held,
             Fact::AddedItems { may_keep, .. } => self.removes_added_items() || (self.force && *may_keep),
             Fact::Unfit(_) => false,
             Fact::SourceUnusable(_) | Fact::SourceWritten(_) => self.source_lost,
@@ -114,6 +118,20 @@ pub fn admit(attempt: &str, facts: impl IntoIterator<Item = Fact>, permissions: 
     }
 }
 
+impl Fact {
+    /// Says why a source cannot be trusted. The text follows "the source".
+    pub(crate) fn harm(&self) -> String {
+        match self {
+            Self::EmptySource => "holds nothing any more".to_owned(),
+            Self::OtherCluster => "is another cluster than the one that was copied".to_owned(),
+            Self::ClusterGone => "no longer holds the cluster that was copied".to_owned(),
+            Self::DamagedSource(why) => format!("is damaged: {why}"),
+            Self::RolledBack(sign) => format!("was rolled back: {sign}"),
+            _ => "is not the one that was copied".to_owned(),
+        }
+    }
+}
+
 fn refusal(fact: Fact) -> String {
     let source = |what: &str| {
         format!(
@@ -135,12 +153,13 @@ fn refusal(fact: Fact) -> String {
             "`snapshot: diff` needs an older state of the source there, but the destination holds other data: \
              {sample}; correct `dst`, or replace that data with `--replace-copy`"
         ),
-        Fact::EmptySource => source("holds nothing any more"),
-        Fact::OtherSource => source("is not the one that was copied"),
-        Fact::OtherCluster => source("is another cluster than the one that was copied"),
-        Fact::ClusterGone => source("no longer holds the cluster that was copied"),
-        Fact::DamagedSource(why) => source(&format!("is damaged: {why}")),
-        Fact::RolledBack(sign) => source(&format!("was rolled back: {sign}")),
+        Fact::EmptySource
+        | Fact::OtherSource
+        | Fact::OtherCluster
+        | Fact::ClusterGone
+        | Fact::DamagedSource(_)
+        | Fact::RolledBack(_) => source(&fact.harm()),
+        Fact::Held(why) => why,
         Fact::AddedItems { count, may_keep } => format!(
             "another program has changed the replica since the last `clone`, and the replica has {count} items that \
              the source does not have; driftless changed nothing; remove these items with `--replace-copy`, or keep \
@@ -176,13 +195,13 @@ fn refusal(fact: Fact) -> String {
 mod tests {
     use super::*;
 
-    const NAMES: [&str; 8] =
-        ["force", "prune", "diff", "replace-copy", "takeover", "live", "source-lost", "servers-stopped"];
+    const NAMES: [&str; 9] =
+        ["force", "prune", "diff", "replace-copy", "takeover", "live", "source-lost", "servers-stopped", "accept-held"];
 
     #[test]
     fn each_fact_is_overridden_by_its_own_permissions_alone() {
         let text = String::new;
-        let table: [(Fact, &[&str]); 18] = [
+        let table: [(Fact, &[&str]); 19] = [
             (Fact::ForeignData(text()), &["force"]),
             (Fact::UnrelatedData(text()), &["replace-copy"]),
             (Fact::EmptySource, &["replace-copy"]),
@@ -196,15 +215,26 @@ mod tests {
             (Fact::ForeignAuthorities, &["force"]),
             (Fact::Unfit(text()), &[]),
             (Fact::DamagedSource(text()), &["replace-copy"]),
-            (Fact::RolledBack(text()), &["replace-copy"]),
+            (Fact::RolledBack(text()), &["replace-copy", "accept-held"]),
+            (Fact::Held("add --accept-held".to_owned()), &["accept-held", "replace-copy"]),
             (Fact::StandbyUnfit(text()), &["force"]),
             (Fact::SourceUnusable(text()), &["source-lost"]),
             (Fact::SourceWritten(text()), &["source-lost"]),
             (Fact::ServersRunning(text()), &["servers-stopped", "source-lost"]),
         ];
-        for bits in 0..=u8::MAX {
-            let given: [bool; 8] = std::array::from_fn(|bit| bits >> bit & 1 == 1);
-            let [force, prune, starts_with_diff, replace_copy, takeover, live, source_lost, servers_stopped] = given;
+        for bits in 0..1 << NAMES.len() {
+            let given: [bool; 9] = std::array::from_fn(|bit| bits >> bit & 1 == 1);
+            let [
+                force,
+                prune,
+                starts_with_diff,
+                replace_copy,
+                takeover,
+                live,
+                source_lost,
+                servers_stopped,
+                accept_held,
+            ] = given;
             let permissions = Permissions {
                 force,
                 prune,
@@ -214,6 +244,7 @@ mod tests {
                 overwrite_live_cluster: live,
                 source_lost,
                 servers_stopped,
+                accept_held,
             };
             for (fact, overrides) in &table {
                 let is_allowed = NAMES.iter().zip(given).any(|(name, is_given)| is_given && overrides.contains(name));

@@ -16,6 +16,7 @@
 #![warn(unreachable_pub)]
 
 pub mod admit;
+pub mod brake;
 mod claimed_lanes;
 pub mod clock;
 pub mod diff;

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use driftless_core::control::ControlStore;
 use driftless_core::convert::Converter;
 use driftless_core::endpoint::Inspect;
 use driftless_core::error::Result;
 use driftless_core::guard::Guard;
-use driftless_core::model::{Batch, Owner, PipelineId, Scope};
+use driftless_core::model::{Acceptance, Batch, Owner, PipelineId, Scope};
 use driftless_core::sink::Sink;
 use driftless_core::source::{Fut, Source};
 use driftless_core::store::Store;
@@ -15,6 +16,7 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use crate::admit::{Fact, Permissions, admit};
+use crate::brake::Threshold;
 use crate::clock::Clock;
 use crate::diff::tally::Tally;
 use crate::lane::host::Host;
@@ -41,6 +43,8 @@ pub struct Settings {
     pub parallel: usize,
     /// What becomes of the rows that are already in the sink.
     pub mode: Mode,
+    /// When the brake trips; `None` turns it off. It needs [`Pipeline::control`].
+    pub brake: Option<Threshold>,
     /// What the operator allows.
     pub permissions: Permissions,
     /// The periods, and the limits for an answer.
@@ -86,6 +90,8 @@ pub struct Pipeline {
     /// Stops the pipeline before it writes over a running cluster. `None` if no cluster can run on the destination, or
     /// if the user allows such writes.
     pub guard: Option<Arc<dyn Guard>>,
+    /// Records the holds of the brake. `None` if the destination cannot.
+    pub control: Option<Arc<dyn ControlStore>>,
     /// Ends an earlier promotion of the destination. `None` leaves it in force.
     pub demotion: Option<Arc<dyn Demote>>,
     /// Saves the rows that a comparison overwrites or removes. `None` discards them.
@@ -103,8 +109,10 @@ pub struct Pipeline {
 impl Pipeline {
     /// Returns what the operator allows at this moment.
     pub(crate) fn permissions(&self) -> Permissions {
-        let given = self.settings.permissions;
-        Permissions { replace_copy: given.replace_copy && !self.status.get().is_settled, ..given }
+        let (given, status) = (self.settings.permissions, self.status.get());
+        let accepted = status.hold.and_then(|hold| hold.accepted);
+        let replace_copy = (given.replace_copy && !status.is_settled) || accepted == Some(Acceptance::Replacement);
+        Permissions { replace_copy, accept_held: accepted.is_some(), ..given }
     }
 
     /// Fails unless the operator allows the pipeline to `attempt` something in spite of `fact`.

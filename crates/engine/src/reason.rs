@@ -1,5 +1,6 @@
 //! Why a pipeline is in its state. A program decides by these values, and never by the sentences made from them.
 
+use driftless_core::model::Hold;
 use serde::{Deserialize, Serialize};
 
 /// One fact that explains the state of a pipeline.
@@ -14,6 +15,8 @@ pub enum Reason {
     Comparing,
     /// A resync is running.
     Resyncing,
+    /// The brake holds the changes.
+    Held(Box<Hold>),
     /// Changes are lost; holds the cause.
     Gap(String),
     /// The last attempt ended with this error.

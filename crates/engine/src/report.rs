@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use driftless_core::convert::LeftOut;
 use driftless_core::error::Error;
-use driftless_core::model::{Checkpoint, Commit, PartitionId, Position};
+use driftless_core::model::{Checkpoint, Commit, Hold, PartitionId, Position};
 use driftless_core::telemetry::{self, names};
 use metrics::{Counter, Gauge, counter, gauge};
 
@@ -173,6 +173,16 @@ pub(crate) fn gap_opened(pipeline: &str, reason: &str) {
         reason,
         "gap: the replica lacks changes that the source no longer sends; starting a resync"
     );
+}
+
+/// Reports that the brake holds the changes of a pipeline.
+pub(crate) fn held(pipeline: &str, hold: &Hold) {
+    tracing::error!(pipeline, "{hold}");
+}
+
+/// Reports that an operator has accepted them.
+pub(crate) fn resumed(pipeline: &str) {
+    tracing::warn!(pipeline, "the held changes were accepted; applying them");
 }
 
 /// Reports that the source was pinned for a new generation, which is a first copy or a resync.

@@ -8,19 +8,19 @@
 //! A request to stop cancels the phases as a whole, wherever they wait, so a silent source cannot delay it. That is as
 //! safe as a crash at the same place. The lanes then commit what they have received.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Checkpoint, PipelineRecord, Position, Table, WalkId};
+use driftless_core::model::{Checkpoint, Hold, PipelineRecord, Position, Table, WalkId};
 use driftless_core::source::Tail;
 use driftless_core::telemetry::waits::waiting;
 use tokio::sync::mpsc;
 
+use crate::admit::Fact;
 use crate::claimed_lanes::{ClaimedLanes, PREPARE, SETTLE, TABLES};
 use crate::phase::copy_once::{self, Copied};
 use crate::phase::gap::Gap;
-use crate::phase::{covered_tables, follow, snapshot};
+use crate::phase::{covered_tables, follow, hold, snapshot};
 use crate::pipeline::{Pipeline, RepairRequest};
 use crate::plan::{self, Plan};
 use crate::reason::Reason;
@@ -33,11 +33,13 @@ use crate::{preflight, report};
 const RANGES_MAX: usize = 64;
 
 /// Runs one session. `record` is the sink's record of the stream. If the source cannot continue from the stream's
-/// position, sets `gap` for the next session. Sets `made_progress` once the sink is consistent.
+/// position, sets `gap` for the next session. If the brake trips, sets `tripped` for it, and ends. Sets
+/// `made_progress` once the sink is consistent.
 pub(crate) async fn run(
     pipeline: &Pipeline,
     record: Option<PipelineRecord>,
     gap: &mut Option<Gap>,
+    tripped: &mut Option<Hold>,
     repairs: &mut mpsc::Receiver<RepairRequest>,
     made_progress: &mut bool,
 ) -> Result<()> {
@@ -51,20 +53,27 @@ pub(crate) async fn run(
     }
     let mut tail = None;
     let phases = async {
+        let has_gap = hold::wait(&mut claimed, &lanes, tripped, repairs).await? || gap_here.is_some();
         let mut failures = 0;
         loop {
-            let Err(error) =
-                run_phases(&mut claimed, &lanes, gap_here.is_some(), &mut tail, repairs, made_progress).await;
-            if !claimed.is_as_claimed() {
-                return Err::<Infallible, _>(error);
-            }
+            let error = match run_phases(&mut claimed, &lanes, has_gap, &mut tail, repairs, made_progress).await {
+                Err(error) if claimed.is_as_claimed() => error,
+                ended => return ended,
+            };
             (tail, failures) = (None, failures + 1);
             sit_out(&mut claimed, error, failures).await?;
         }
     };
-    let Err(error) = pipeline.unless_stopped(Box::pin(phases)).await;
-    let is_stop = error.fault() == Fault::Stopped && pipeline.is_stopping();
-    let result = if is_stop { wind_down(&mut claimed, tail.take()).await } else { Err(error) };
+    let result = match pipeline.unless_stopped(Box::pin(phases)).await {
+        Ok(hold) => {
+            *tripped = Some(hold);
+            claimed.drain().await
+        }
+        Err(error) if error.fault() == Fault::Stopped && pipeline.is_stopping() => {
+            wind_down(&mut claimed, tail.take()).await
+        }
+        Err(error) => Err(error),
+    };
     drop(tail);
     let result = claimed.shut_down(result).await;
     if let Err(error) = &result {
@@ -114,7 +123,8 @@ async fn wind_down(claimed: &mut ClaimedLanes<'_>, tail: Option<Box<dyn Tail>>) 
     tail.release(&claimed.dispatcher.frontier().checkpoint().tail()).await
 }
 
-/// Runs the phases until one fails. Leaves the source's open stream in `tail`, where it outlives a cancellation.
+/// Runs the phases until one fails or the brake trips. Leaves the source's open stream in `tail`, where it outlives a
+/// cancellation.
 async fn run_phases(
     claimed: &mut ClaimedLanes<'_>,
     lanes: &[Checkpoint],
@@ -122,7 +132,7 @@ async fn run_phases(
     tail: &mut Option<Box<dyn Tail>>,
     repairs: &mut mpsc::Receiver<RepairRequest>,
     made_progress: &mut bool,
-) -> Result<Infallible> {
+) -> Result<Hold> {
     let pipeline = claimed.pipeline;
     if let Some(step) = claimed.ended.recovery_step() {
         claimed.edit_checkpoint(&step.forget, &step.upto).await?;
@@ -137,12 +147,11 @@ async fn run_phases(
     if matches!(plan, Plan::Begin { generation: 1, .. }) {
         pipeline.source_store.begin().await?;
     }
-    if preflight::needs_source_check(&plan, claimed.foreign) {
-        preflight::refuse_untrusted_source(pipeline).await?;
-        // Do not refuse a requested repair: it is meant to remove items that only the copy has.
-        if repairs.is_empty() {
-            copy_once::refuse_added_items(claimed, lanes, false).await?;
-        }
+    hold::take_census(claimed, lanes).await?;
+    if preflight::needs_source_check(&plan, claimed.foreign)
+        && let Some(hold) = Box::pin(check_resync(claimed, lanes, !repairs.is_empty())).await?
+    {
+        return Ok(Hold { gap_in: Some(plan::generation(lanes)), ..hold });
     }
     let mut tables = match waiting(TABLES, pipeline.source_store.tables()).await {
         // Continue without the source: a journal may hold more changes. The sink already has the tables, with all their
@@ -151,7 +160,11 @@ async fn run_phases(
         tables => tables?,
     };
     if was_consistent && !claimed.foreign {
-        waiting("the source to show its cluster", Box::pin(preflight::refuse_lost_cluster(pipeline, &tables))).await?;
+        let lost =
+            waiting("the source to show its cluster", Box::pin(preflight::lost_cluster(pipeline, &tables))).await?;
+        if let Some(hold) = hold::on_harm(claimed, lanes, lost, repairs.is_empty())? {
+            return Ok(hold);
+        }
     }
     if !matches!(plan, Plan::Begin { .. }) {
         covered_tables::prove(claimed, lanes, &tables).await?;
@@ -175,8 +188,26 @@ async fn run_phases(
     follow::run(claimed, tail.insert(opened).as_mut(), plan, &tables, repairs, made_progress).await
 }
 
+/// Checks the source before a resync. A repair that `is_requested` is meant to remove items, and is never held.
+async fn check_resync(
+    claimed: &mut ClaimedLanes<'_>,
+    lanes: &[Checkpoint],
+    is_requested: bool,
+) -> Result<Option<Hold>> {
+    let fact = preflight::untrusted_source(claimed.pipeline).await?;
+    let hold = hold::on_harm(claimed, lanes, fact, !is_requested)?;
+    if hold.is_some() || is_requested {
+        return Ok(hold);
+    }
+    copy_once::refuse_added_items(claimed, lanes, false).await?;
+    hold::judge_resync(claimed).await
+}
+
 /// Runs one session of `clone`, which copies the source once and does not follow it.
 pub(crate) async fn run_once(pipeline: &Pipeline, record: Option<PipelineRecord>) -> Result<Copied> {
+    if let Some(hold) = hold::edit(pipeline, |known| known).await? {
+        pipeline.admit(preflight::UPDATE, Fact::Held(hold.to_string()))?;
+    }
     let (mut claimed, lanes) = ClaimedLanes::claim(pipeline, record).await?;
     let mut result = pipeline.unless_stopped(Box::pin(copy_once::run(&mut claimed, &lanes))).await;
     if result.as_ref().is_err_and(|error| error.fault() == Fault::Stopped) && pipeline.is_stopping() {

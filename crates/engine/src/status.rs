@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::model::{Checkpoint, Micros};
+use driftless_core::model::{Checkpoint, Hold, Micros};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::reason::Reason;
@@ -25,6 +25,8 @@ pub enum Phase {
     Following,
     /// The source has lost changes that the sink lacks; a resync is running.
     Gap,
+    /// The brake holds the changes, until an operator decides.
+    Held,
     /// Not running.
     Stopped,
 }
@@ -113,6 +115,8 @@ pub struct Status {
     pub refusal: Option<String>,
     /// A problem of the source's stream that a person must solve, in one sentence.
     pub problem: Option<String>,
+    /// The hold that the destination has recorded, until the replica has caught up after its acceptance.
+    pub hold: Option<Hold>,
 }
 
 impl Status {

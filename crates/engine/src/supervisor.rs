@@ -107,7 +107,7 @@ impl Pipeline {
 
     async fn retry_sessions(&self, repairs: &mut mpsc::Receiver<RepairRequest>) -> Result<()> {
         let id = self.settings.id.as_str();
-        let mut gap = None;
+        let (mut gap, mut tripped) = (None, None);
         let mut failures = 0;
         // When the destination stopped answering.
         let mut away = None;
@@ -118,13 +118,16 @@ impl Pipeline {
                     if let Some(since) = away.take() {
                         report::answers_again(id, "destination", self.clock.now().saturating_sub(since));
                     }
-                    session::run(self, record, &mut gap, repairs, &mut made_progress).await
+                    session::run(self, record, &mut gap, &mut tripped, repairs, &mut made_progress).await
                 }
                 Err(error) => {
                     away.get_or_insert(self.clock.now());
                     Err(error)
                 }
             };
+            if result.is_ok() && tripped.is_some() && !self.is_stopping() {
+                continue;
+            }
             let Err(error) = result.map_err(|error| self.transient_if_race_lost(error)) else { return Ok(()) };
             if self.is_stopping() && error.fault() != Fault::Bug {
                 // Report a clean stop if the pipeline would have retried after this error.

@@ -101,7 +101,7 @@ impl Reader {
     /// # Errors
     /// PositionLost, when the journal does not reach back to `from`, or ends before it; Corrupt, when anything on the
     /// way there is damaged.
-    pub(crate) fn at_checkpoint(disk: Arc<dyn Disk>, keys: Keys, from: &Checkpoint) -> Result<Self> {
+    pub fn at_checkpoint(disk: Arc<dyn Disk>, keys: Keys, from: &Checkpoint) -> Result<Self> {
         let from = from.tail();
         let lost = |what: &str| Error::position_lost(format!("cannot read the journal from {from}: {what}"));
         let end = end_of(&disk, &keys)?.reached;

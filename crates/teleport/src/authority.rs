@@ -76,6 +76,8 @@ pub(crate) enum KeyLocation {
 impl Authority {
     pub(crate) fn new(kind: &str, cluster: &str, resource: &Value) -> Self {
         let (locations, rotation) = (keys(resource), &resource["spec"]["rotation"]);
+        // Teleport writes the year 1 for "never".
+        let is_set = |at: &Timestamp| at.as_second() > 0;
         Self {
             kind: kind.to_owned(),
             cluster: cluster.to_owned(),
@@ -86,7 +88,11 @@ impl Authority {
                 _ => Keys::Elsewhere,
             },
             rotation: rotation["phase"].as_str().filter(|phase| !["", "standby"].contains(phase)).map(str::to_owned),
-            rotated_at: ["started", "last_rotated"].iter().filter_map(|key| rotation[key].as_str()?.parse().ok()).max(),
+            rotated_at: ["started", "last_rotated"]
+                .iter()
+                .filter_map(|key| rotation[key].as_str()?.parse().ok())
+                .max()
+                .filter(is_set),
             locations,
         }
     }
@@ -94,6 +100,12 @@ impl Authority {
     /// Whether an auth server that first starts now cannot start again with the certificates that it keeps in `proc`.
     pub fn hinders_restart(&self) -> bool {
         self.kind == "host" && matches!(self.rotation.as_deref(), Some("update_clients" | "update_servers"))
+    }
+
+    /// Whether a rotation has begun, advanced or ended since the authority was `earlier`.
+    pub(crate) fn has_rotated_since(&self, earlier: &Self) -> bool {
+        self.rotated_at > earlier.rotated_at
+            || (self.rotated_at.is_some() && self.rotated_at == earlier.rotated_at && self.rotation != earlier.rotation)
     }
 
     /// Whether this is the authority `earlier`, or what a rotation has made of it.

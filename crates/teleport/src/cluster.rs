@@ -20,13 +20,10 @@ use uuid::Uuid;
 use crate::authority::{Authority, Keys};
 use crate::filter::classes;
 use crate::freeze::WritingRole;
+use crate::vital::{NAME, NEEDED, Vitals};
 
-/// The key of the cluster's name and identity.
-const NAME: &[u8] = b"/cluster_configuration/name";
 /// The prefix of the authorities' keys. For authorities that are not in use, `deactivated/` follows it.
 const AUTHORITIES: &str = "/authorities/";
-/// The authorities without which no client can connect. Which other types exist depends on the version of Teleport.
-const NEEDED: [&str; 2] = ["host", "user"];
 /// The prefixes of the items that say how a cluster is configured, and which servers it has.
 const SETTINGS: [&str; 5] =
     ["/authentication/", "/authservers/", "/backend_info/", "/cluster_configuration/", "/proxies/"];
@@ -178,6 +175,14 @@ impl ClusterSettings {
     pub(crate) fn each<'s>(&'s self, prefix: &'s str, field: &'s str) -> impl Iterator<Item = &'s Value> {
         self.0.iter().filter(move |(key, _)| key.starts_with(prefix)).map(move |(_, resource)| &resource["spec"][field])
     }
+}
+
+/// Reads the items on which the cluster depends.
+///
+/// # Errors
+/// As [`read`].
+pub async fn read_vitals(store: &dyn Store, bodies: &dyn Bodies) -> Result<Vitals> {
+    resources(store, bodies, &[AUTHORITIES, "/cluster_configuration/"], Some).await.map(Vitals)
 }
 
 /// Reads the roles that may change the cluster.

@@ -21,10 +21,8 @@ use driftless_core::convert::{Codec, Converter, LeftOut, Verdict, same_item};
 use driftless_core::error::Result;
 use driftless_core::model::{Micros, Row};
 
-use crate::authority;
-
-/// The key under which Teleport stores a cluster's identity, at the cluster's first start.
-const CLUSTER_NAME_KEY: &[u8] = b"/cluster_configuration/name";
+use crate::filter::classes::{self, Class};
+use crate::{authority, vital};
 
 /// LIMIT: if source and sink have the same backend, driftless assumes that the sink accepts a body of up to this many
 /// bytes, and skips the size check.
@@ -48,6 +46,10 @@ impl Items {
     /// Creates the converter. If both codecs are of the `same_backend`, it copies bodies unchanged.
     pub fn new(source: Arc<dyn Codec>, sink: Arc<dyn Codec>, same_backend: bool) -> Self {
         Self { source, sink, same_backend }
+    }
+
+    fn side(&self, is_sink: bool) -> &dyn Codec {
+        if is_sink { &*self.sink } else { &*self.source }
     }
 }
 
@@ -109,8 +111,28 @@ impl Converter for Items {
         self.sink.left_out(row.key, &self.source.item(row)?)
     }
 
+    fn class<'r>(&self, row: Row<'r>) -> Option<&'r str> {
+        match classes::of(row.key).map(|known| known.class) {
+            // A trusted cluster that is removed takes a dozen with it.
+            Some(Class::Authorities) => None,
+            class => Some(class.map_or("other", Class::name)),
+        }
+    }
+
+    fn is_permanent(&self, row: Row<'_>, from_sink: bool) -> Option<bool> {
+        self.side(from_sink).expires(row).map_or(Some(false), |expires| expires.map(|expires| !expires))
+    }
+
+    fn vital_value(&self, row: Row<'_>, from_sink: bool) -> Option<Vec<u8>> {
+        vital::is_watched(row.key).then(|| Some(self.side(from_sink).value(row).ok()??.into_owned()))?
+    }
+
+    fn loss(&self, key: &[u8], old: &[u8], new: Option<&[u8]>) -> Option<String> {
+        vital::loss(key, &vital::resource(old), &vital::resource(new.unwrap_or_default()))
+    }
+
     fn identity_key(&self) -> Option<&'static [u8]> {
-        (!self.source.is_sliced()).then_some(CLUSTER_NAME_KEY)
+        (!self.source.is_sliced()).then_some(vital::NAME)
     }
 
     fn vital_keys(&self, row: Row<'_>) -> Result<Vec<String>> {
@@ -120,14 +142,12 @@ impl Converter for Items {
     }
 
     fn is_intact(&self, row: Row<'_>, from_sink: bool) -> Result<bool> {
-        let side = if from_sink { &self.sink } else { &self.source };
-        let resource = serde_json::from_slice(&side.item(row)?.value).unwrap_or_default();
+        let resource = serde_json::from_slice(&self.side(from_sink).item(row)?.value).unwrap_or_default();
         Ok(!authority::keys(&resource).is_empty())
     }
 
     fn identity(&self, row: Row<'_>, from_sink: bool) -> Result<Option<String>> {
-        let side = if from_sink { &self.sink } else { &self.source };
-        Ok(cluster_id(&side.item(row)?.value))
+        Ok(cluster_id(&self.side(from_sink).item(row)?.value))
     }
 }
 

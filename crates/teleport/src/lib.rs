@@ -14,4 +14,6 @@ pub mod freeze;
 pub mod guard;
 pub mod init;
 pub mod items;
+pub mod rewind;
 pub mod standby;
+pub mod vital;

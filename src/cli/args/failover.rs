@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use driftless_core::endpoint::Side;
 use driftless_core::yaml::units;
+use jiff::Timestamp;
 
 use super::Target;
 
@@ -21,6 +22,12 @@ pub(crate) struct Promote {
     /// Do not use the source, whatever it answers
     #[arg(long)]
     pub source_lost: bool,
+    /// Set the replica back to this time first (2026-04-01T12:10:30Z, or an age: 1h); implies --source-lost
+    #[arg(long, value_name = "TIME", value_parser = moment)]
+    pub at: Option<Timestamp>,
+    /// Apply the changes that the brake holds
+    #[arg(long, conflicts_with = "at")]
+    pub accept_held: bool,
     /// Promote this side of the file, whichever way the pipelines run; by default, the one that is the replica
     #[arg(long, value_name = "src|dst", value_parser = side)]
     pub to: Option<Side>,
@@ -48,6 +55,21 @@ fn side(text: &str) -> Result<Side, &'static str> {
 
 fn duration(text: &str) -> Result<Duration, String> {
     units::duration(text).ok_or_else(|| format!("it must be {}", units::DURATION))
+}
+
+fn moment(text: &str) -> Result<Timestamp, String> {
+    units::moment(text, Timestamp::now()).ok_or_else(|| format!("it must be {}", units::MOMENT))
+}
+
+/// Options of `resume`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Resume {
+    /// Which configuration.
+    #[command(flatten)]
+    pub target: Target,
+    /// Accept even changes that leave no cluster, or another one
+    #[arg(long)]
+    pub replace_copy: bool,
 }
 
 /// Options of `failback`.

@@ -8,7 +8,7 @@ use clap_complete::Shell;
 
 mod failover;
 
-pub(crate) use self::failover::{Drill, Failback, Gate, Promote, Reverse};
+pub(crate) use self::failover::{Drill, Failback, Gate, Promote, Resume, Reverse};
 
 /// The end of `--help`.
 const EXAMPLES: &str = "Examples:
@@ -168,6 +168,10 @@ Refuses a replica on which the standby cannot run. Afterwards driftless writes n
 prints the steps that are left. After a crash, run the same command again to finish.\n\n\
 Exit codes, also of --dry-run: 0 promoted (now or earlier), 1 failed, 2 refused.")]
     Promote(Promote),
+    /// Accept the changes that the brake holds, because the source is right
+    #[command(after_help = "\
+`promote --dry-run` shows what waits. A running process applies it at once, on whichever machine it runs.")]
+    Resume(Resume),
     /// After `promote`: make the old backend the replica, so that the next `promote` goes back
     #[command(after_help = "\
 Needs an answer from both sides, and no auth server on the old one. Fetches the last recordings, turns the pipelines \

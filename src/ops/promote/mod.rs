@@ -9,6 +9,7 @@
 //!
 //! Invariant: every step may be repeated. After a crash at any point, run the same command again to finish.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use driftless_core::endpoint::Side;
@@ -23,8 +24,10 @@ use driftless_teleport::cluster::{self, Contents};
 use driftless_teleport::filter::classes::Class;
 use driftless_teleport::filter::rules::Rules;
 use futures_util::future::try_join_all;
+use jiff::Timestamp;
 
 pub use self::receipt::{Objects, Receipt, Source};
+use self::rewind::EarlierState;
 use crate::config::{Config, Pipeline, Snapshot};
 pub(super) use crate::ops::promote::catch_up::own;
 use crate::ops::promote::catch_up::{catch_up, stop_others};
@@ -36,8 +39,10 @@ use crate::ops::view::{State, View, was_consistent};
 use crate::ops::{direction, owner, shared, standby, status};
 
 pub(crate) mod catch_up;
+mod held;
 pub(crate) mod promotion;
 mod receipt;
+mod rewind;
 mod sample;
 pub(crate) mod seal;
 pub(crate) mod source;
@@ -54,6 +59,8 @@ pub(crate) struct Replica {
     is_current: bool,
     /// Whether its source is a sound topic. Like a journal, that holds the last changes of a lost cluster.
     has_topic: bool,
+    /// The state to which it is still to be set back.
+    earlier: Option<EarlierState>,
 }
 
 /// What the destination and the running process say about one pipeline.
@@ -64,22 +71,37 @@ struct Observed {
 }
 
 impl Replica {
-    /// Finds out what a promotion would do. Changes nothing.
+    /// Finds out what a promotion would do, with the state `at` an earlier time if one is given. Changes nothing.
     ///
     /// # Errors
     /// When the destination does not answer, or would refuse the promotion record.
-    pub(crate) async fn preview(config: &Config, slices: &[Pipeline], source_lost: bool) -> Result<Self> {
+    pub(crate) async fn preview(
+        config: &Config,
+        slices: &[Pipeline],
+        source_lost: bool,
+        at: Option<Timestamp>,
+    ) -> Result<Self> {
         let (begun, route) = (Instant::now(), Route::open(config, &slices[0])?);
         let control = promotion::control(&route)?;
         if let Some(promotion) = promotion::read(&route).await? {
             refuse_harmed_since(&route).await?;
             let receipt = Receipt::new(&slices[0]).promoted_earlier(&promotion);
-            return Ok(Self { slices: slices.to_vec(), receipt, is_current: false, has_topic: false });
+            if at.is_some() && route.is_cluster() && !receipt.held_left_out {
+                let why = "it is the live backend already; use `restore --at` with an empty destination";
+                return Err(Error::config(format!("cannot set {} back: {why}", receipt.pipeline)));
+            }
+            return Ok(Self { slices: slices.to_vec(), receipt, is_current: false, has_topic: false, earlier: None });
         }
         slices.iter().flat_map(|one| shared::folders(config, one)).try_for_each(|local| owner::may_acquire(&local))?;
-        let (observed, probed) =
-            tokio::join!(Box::pin(observe(config, slices)), Box::pin(source::probe(config, slices, source_lost)));
-        let ((mut receipt, observed), probed) = (observed?, probed?);
+        // The audit log must keep what happened afterwards.
+        let at = at.filter(|_| !slices[0].is_audit());
+        let observed = async {
+            let earlier = if let Some(at) = at { held::earlier_state(config, slices, at).await? } else { None };
+            Result::Ok((observe(config, slices, earlier.as_ref()).await?, earlier))
+        };
+        let (observed, probed) = tokio::join!(Box::pin(observed), Box::pin(source::probe(config, slices, source_lost)));
+        let (((mut receipt, observed), earlier), probed) = (observed?, probed?);
+        receipt.held_left_out = at.is_some();
         receipt.source_used = probed.state == Source::Healthy && !source_lost;
         (receipt.source, receipt.source_detail, receipt.servers) = (probed.state, probed.detail, probed.servers);
         let is_lost = !receipt.source_used && (source_lost || receipt.source != Source::Written);
@@ -89,12 +111,18 @@ impl Replica {
         if observed[0].seen.record.is_some() {
             control.check_writable().await?;
         }
-        let (complete, is_estimate) =
-            if receipt.source_used { (Some(wall_clock()), false) } else { complete_until(&observed).await? };
-        receipt.set_complete(complete, is_estimate);
-        receipt.seconds = begun.elapsed().as_secs_f64();
         let is_current = observed.iter().all(|one| one.view.consistent);
-        Ok(Self { slices: slices.to_vec(), receipt, is_current, has_topic: probed.has_topic })
+        let mut replica = Self { slices: slices.to_vec(), receipt, is_current, has_topic: probed.has_topic, earlier };
+        replica.review_hold(config).await?;
+        let (complete, is_estimate) = match &replica.earlier {
+            Some(earlier) if earlier.is_complete => (Some(earlier.at.as_microsecond()), false),
+            _ if replica.receipt.source_used => (Some(wall_clock()), false),
+            _ => complete_until(&observed).await?,
+        };
+        let until = at.map_or(Micros::MAX, Timestamp::as_microsecond);
+        replica.receipt.set_complete(complete.map(|complete| complete.min(until)), is_estimate);
+        replica.receipt.seconds = begun.elapsed().as_secs_f64();
+        Ok(replica)
     }
 
     /// Fails if the replica cannot be promoted, or if the operator must confirm something first.
@@ -105,6 +133,7 @@ impl Replica {
         }
         let mut facts: Vec<_> = receipt.refusals.iter().cloned().map(Fact::Unfit).collect();
         facts.extend(receipt.standby_errors.iter().cloned().map(Fact::StandbyUnfit));
+        facts.extend(self.hold_objection(confirmed));
         facts.extend(source::objection(receipt.source, receipt.source_detail.as_deref()));
         if !receipt.servers.is_empty() {
             facts.push(Fact::ServersRunning(format!(
@@ -144,27 +173,38 @@ pub(crate) async fn refuse_harmed_since(route: &Route) -> Result<()> {
 /// Returns what speaks against a replica, whatever becomes of its source.
 #[cfg(feature = "sqlite")]
 pub(crate) async fn examine(config: &Config, slices: &[Pipeline]) -> Result<Receipt> {
-    let (mut receipt, observed) = Box::pin(observe(config, slices)).await?;
+    let (mut receipt, observed) = Box::pin(observe(config, slices, None)).await?;
     for one in observed.iter().filter(|one| one.view.state != State::Promoted) {
         one.judge(config, false, &mut receipt).await?;
     }
     Ok(receipt)
 }
 
-/// Reads the replica, and the state of its pipelines.
-async fn observe(config: &Config, slices: &[Pipeline]) -> Result<(Receipt, Vec<Observed>)> {
+/// Reads the replica, or the `earlier` state that it will have, and the state of its pipelines.
+async fn observe(
+    config: &Config,
+    slices: &[Pipeline],
+    earlier: Option<&EarlierState>,
+) -> Result<(Receipt, Vec<Observed>)> {
     let one = |pipeline| async move {
         let route = Route::open(config, pipeline)?;
         let (view, seen) = tokio::try_join!(Box::pin(status::of_pipeline(config, pipeline)), Seen::read(&route))?;
         Ok(Observed { route, view, seen })
     };
-    let route = Route::open(config, &slices[0])?;
+    let mut route = Route::open(config, &slices[0])?;
+    if let Some(EarlierState { scratch, .. }) = earlier {
+        (route.whole_sink, route.codecs) = (Arc::clone(&scratch.whole_sink), scratch.codecs.clone());
+    }
     let (observed, contents, review) = tokio::try_join!(
         try_join_all(slices.iter().map(one)),
         contents(&route),
         Box::pin(standby::review(config, &route))
     )?;
     let mut receipt = Receipt { contents, storage: review.storage, ..Receipt::new(&slices[0]) };
+    if let Some(earlier) = earlier {
+        receipt.rewind = Some(earlier.consequences.clone());
+        receipt.warnings.extend(earlier.warning.clone());
+    }
     if route.is_cluster() {
         receipt.refusals.extend(receipt.contents.refusals());
         check_filters(&slices[0], &mut receipt);
@@ -187,6 +227,11 @@ impl Observed {
             ));
         }
         match &seen.record {
+            // A rewind makes the replica complete. But only the record shows that the destination is this pipeline's.
+            Some(_) if receipt.rewind.is_some() => {}
+            None if receipt.rewind.is_some() => refusals.push(
+                "the destination is not this pipeline's replica; fill an empty one with `restore --at`".to_owned(),
+            ),
             // Look at the record first: a process that has just started does not know yet whether the copy was
             // complete.
             Some(record) if was_consistent(&record.frontier()) => {}
@@ -225,7 +270,7 @@ impl Observed {
                     folder.display()
                 ));
             }
-            receipt.warnings.extend(route.local.differences(&route.sides()));
+            receipt.warnings.extend(route.local.differences(&route.sides()).filter(|_| receipt.rewind.is_none()));
         }
         receipt.refusals.splice(..0, refusals);
         receipt.refusals.dedup();
@@ -315,6 +360,7 @@ async fn complete_until(observed: &[Observed]) -> Result<(Option<Micros>, bool)>
 pub(crate) async fn promote(
     config: &Config,
     replicas: &mut [Replica],
+    confirmed: Permissions,
     done: &mut (dyn FnMut(&Receipt) -> Result<()> + Send),
 ) -> Result<()> {
     let begun = Instant::now();
@@ -343,10 +389,38 @@ pub(crate) async fn promote(
     try_join_all(used.into_iter().map(|pipeline| Box::pin(source::refuse_changed(&config, pipeline)))).await?;
     let all = async {
         stop_others(&config).await?;
-        let has_run = Box::pin(catch_up(&config, &mut open)).await?;
+        let has_run = Box::pin(bring_up_to_date(&config, &mut open, confirmed)).await?;
         Box::pin(seal(&config, open, has_run, begun, done)).await
     };
     all.await.map_err(|error: Error| {
         error.during("finish the promotion (run `promote` again, or keep copying with `driftless run`)")
     })
+}
+
+/// Gives each replica its last changes, or its earlier state. Returns whether any has changed.
+async fn bring_up_to_date(config: &Config, replicas: &mut [&mut Replica], confirmed: Permissions) -> Result<bool> {
+    let mut has_changed = replicas.iter().any(|replica| replica.earlier.is_some());
+    // LIMIT: the last changes may trip the brake of each pipeline once.
+    let mut trips = config.pipelines.len();
+    loop {
+        for replica in &mut *replicas {
+            replica.carry_out(config).await?;
+        }
+        let error = match Box::pin(catch_up(config, replicas)).await {
+            Err(error) if trips > 0 => error,
+            has_run => return Ok(has_run? || has_changed),
+        };
+        let mut has_tripped = false;
+        for replica in &mut *replicas {
+            if replica.has_new_hold(config).await? {
+                has_tripped = true;
+                replica.review_hold(config).await?;
+                replica.admit(confirmed)?;
+            }
+        }
+        if !has_tripped {
+            return Err(error);
+        }
+        (has_changed, trips) = (true, trips - 1);
+    }
 }

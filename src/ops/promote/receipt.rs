@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use driftless_core::model::{Micros, PromotedRole, Promotion, Slice, time};
 use driftless_core::timing::wall_clock;
 use driftless_teleport::cluster::Contents;
+use driftless_teleport::rewind::Consequences;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::config::Pipeline;
+use crate::ops::hold::Held;
 
 /// What `promote` has found at the source. Only a healthy source is used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -72,6 +74,15 @@ pub struct Receipt {
     /// Whether these two are estimates, because this machine has not followed all of the source.
     #[serde(default)]
     pub data_at_risk_estimated: bool,
+    /// What the brake holds, if it has tripped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub held: Option<Held>,
+    /// Whether the replica does without the changes that wait for it.
+    #[serde(default)]
+    pub held_left_out: bool,
+    /// What it means to go back to `last_change`; set only by `--at`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rewind: Option<Consequences>,
     /// What the copy holds.
     #[serde(flatten)]
     pub contents: Contents,
@@ -112,6 +123,30 @@ impl Receipt {
             promoted_at: Some(format!("{:.0}", promotion.at)),
             ..known
         }
+    }
+
+    /// Whether the operator must choose between the state before the damage and [`crate::Permissions::accept_held`].
+    pub fn awaits_choice(&self) -> bool {
+        !self.promoted && !self.held_left_out && self.held.as_ref().is_some_and(|held| held.hold.accepted.is_none())
+    }
+
+    /// Returns the receipt for the control record, which has no room for long lists.
+    pub(super) fn stored(&self) -> Value {
+        /// LIMIT: names in each list.
+        const NAMES: usize = 100;
+        let mut short = self.clone();
+        for list in short
+            .rewind
+            .iter_mut()
+            .flat_map(|all| [&mut all.revived, &mut all.kept_locks, &mut all.bots])
+            .filter(|list| list.len() > NAMES)
+        {
+            short
+                .warnings
+                .push(format!("a list had {} names, and only the first `promote` has printed all", list.len()));
+            list.truncate(NAMES);
+        }
+        serde_json::json!(short)
     }
 
     /// Adds a warning, unless another partition has added it.

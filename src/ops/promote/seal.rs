@@ -16,7 +16,7 @@ use crate::ops::promote::catch_up::own;
 use crate::ops::promote::{Receipt, Source, contents, promotion};
 use crate::ops::route::Route;
 use crate::ops::view::was_consistent;
-use crate::ops::{status, unchosen_readers};
+use crate::ops::{hold, status, unchosen_readers};
 
 /// Pause between two attempts to claim the lanes.
 const POLL: Duration = Duration::from_millis(50);
@@ -60,7 +60,7 @@ pub(super) async fn seal(
             continue;
         }
         receipt.seconds += begun.elapsed().as_secs_f64();
-        let role = PromotedRole::Live { pipelines: with.clone(), receipt: serde_json::json!(receipt) };
+        let role = PromotedRole::Live { pipelines: with.clone(), receipt: receipt.stored() };
         // Also close the gate of a source that answers and is not used.
         let answers = !matches!(receipt.source, Source::Silent | Source::OtherCluster);
         let warning = promotion::set_live(&owned[0].0, role, receipt.contents.id.or(cluster), answers).await?;
@@ -98,7 +98,7 @@ async fn fence_and_check(owned: &[(Route, Ownership)], has_run: bool, receipt: &
     };
     if let Some(why) = receipt.contents.refusals().first() {
         return Err(Error::config(format!(
-            "{name}: after the source's last changes, {why}; with a journal, `driftless restore --at` brings back an \
+            "{name}: after the source's last changes, {why}; with a journal, `driftless promote --at` brings back an \
              earlier state"
         )));
     }
@@ -113,10 +113,13 @@ pub(crate) async fn release(route: &Route, owner: &Owner) -> Result<()> {
         failpoint::reach("promote-releasing");
         match route.sink.sink.forget(&route.id, &record).await {
             Err(error) if error.fault() == Fault::Fenced => {}
-            forgotten => return forgotten,
+            forgotten => {
+                forgotten?;
+                break;
+            }
         }
     }
-    Ok(())
+    hold::edit(route, |_| None).await.map(drop)
 }
 
 /// Removes the slot that the pipeline has at its source. Returns what the operator must do if that is not possible now.

@@ -385,6 +385,11 @@ impl Batch {
         (0..self.len()).map(|index| self.row(index))
     }
 
+    /// Returns the changes that a sink at the position `reached` lacks.
+    pub fn rows_after<'a>(&'a self, reached: &'a Position) -> impl Iterator<Item = Row<'a>> {
+        (0..self.len()).skip_while(|index| self.position(*index) <= *reached).map(|index| self.row(index))
+    }
+
     /// Returns the position right after the change at `index`. With [`Steps::Ordinal`] that is always the previous mark
     /// plus a count of changes. Even the last change of a transaction does not get the position of the next resume
     /// point.

@@ -5,6 +5,9 @@
 
 use std::time::Duration;
 
+use jiff::Timestamp;
+use jiff::tz::Offset;
+
 /// Says what a size looks like, for errors.
 pub const SIZE: &str = "a size such as 256MiB, 50GiB or a number of bytes";
 /// Says what a duration looks like, for errors.
@@ -58,6 +61,16 @@ fn split(text: &str) -> Option<(u64, &str)> {
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
     Some((number.parse().ok()?, unit))
+}
+
+/// What [`moment`] accepts, for errors.
+pub const MOMENT: &str = "a time such as 2026-04-01T12:10:30Z, a date, or an age such as 1h";
+
+/// Reads a moment: a date, a date and a time, or a [`duration`] before `now`. Without an offset, it is in UTC.
+pub fn moment(text: &str, now: Timestamp) -> Option<Timestamp> {
+    let in_utc = || Offset::UTC.to_timestamp(text.parse().ok()?).ok();
+    let ago = || now.checked_sub(duration(text).filter(|_| text.ends_with(char::is_alphabetic))?).ok();
+    text.parse().ok().or_else(in_utc).or_else(ago)
 }
 
 #[cfg(test)]

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 use driftless_core::guard::Guard;
-use driftless_core::model::{Batch, Checkpoint, PartitionId, Position};
+use driftless_core::model::{Batch, Checkpoint, Hold, Micros, PartitionId, Position};
 
+use crate::brake::Brake;
 use crate::flow::frontier::Frontier;
 use crate::flow::window::Window;
 use crate::lane::inbox::Feeder;
@@ -24,6 +25,8 @@ pub(crate) struct Dispatcher {
     /// Set if the tail's last batch ended in the middle of a source transaction: the position that the batch reached.
     open: Option<(PartitionId, Position)>,
     guard: Option<Arc<dyn Guard>>,
+    /// Sees every change, and judges those of the tail.
+    pub(crate) brake: Option<Brake>,
 }
 
 impl Dispatcher {
@@ -32,7 +35,16 @@ impl Dispatcher {
     pub(crate) fn new(inboxes: Vec<Feeder>, frontier: Frontier, guard: Option<Arc<dyn Guard>>) -> Self {
         let lanes = u16::try_from(inboxes.len()).expect("a pipeline has fewer than 65 536 lanes");
         let routed = frontier.checkpoint().clone();
-        Self { router: Router::new(lanes), inboxes, frontier, routed, window: None, open: None, guard }
+        Self { router: Router::new(lanes), inboxes, frontier, routed, window: None, open: None, guard, brake: None }
+    }
+
+    /// Passes a batch of the tail to the lanes, as far as the brake allows. After a hold, pass nothing more.
+    pub(crate) fn changes(&mut self, mut batch: Batch, now: Micros) -> Result<Option<Hold>> {
+        let hold = self.brake.as_mut().and_then(|brake| brake.judge(&mut batch, now));
+        if hold.is_none() || !batch.resume_points().is_empty() {
+            self.batch(batch)?;
+        }
+        Ok(hold)
     }
 
     /// Passes a batch to the lanes.
@@ -125,6 +137,12 @@ impl Dispatcher {
     }
 
     fn send(&mut self, batch: Batch, keep: Option<Vec<u32>>) -> Result<()> {
+        if let Some(brake) = self.brake.as_mut().filter(|_| batch.partition.is_engine()) {
+            match &keep {
+                Some(keep) => keep.iter().for_each(|index| brake.note(batch.row(*index as usize), false)),
+                None => batch.rows().for_each(|row| brake.note(row, false)),
+            }
+        }
         let recorded = !batch.partition.is_unrecorded();
         let upto = batch.upto().clone();
         let moves = recorded && *self.routed.get(&batch.partition) < upto;

@@ -2,11 +2,10 @@
 //! the tail the *frontier*, the checkpoint that all lanes have passed, so that the source may forget older changes.
 //! Runs a resync or a repair at the same time.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, Checkpoint, CheckpointEntry, Op, Position, Table, WalkId};
+use driftless_core::model::{Batch, Checkpoint, CheckpointEntry, Hold, Op, Position, Table, WalkId};
 use driftless_core::source::{Fut, Tail};
 use tokio::sync::{mpsc, oneshot};
 
@@ -14,7 +13,7 @@ use crate::claimed_lanes::{ClaimedLanes, Event};
 use crate::diff::tally::Tally;
 use crate::flow::resync_handoff::Handoff;
 use crate::phase::resync::Comparer;
-use crate::phase::{covered_tables, snapshot};
+use crate::phase::{covered_tables, hold, snapshot};
 use crate::pipeline::{Pipeline, RepairRequest};
 use crate::plan::{self, Plan};
 use crate::status::Phase;
@@ -69,7 +68,7 @@ struct SideTasks<'p> {
     consistency: Consistency,
 }
 
-/// Follows the source's open stream `tail` until an error occurs. Sets `made_progress` once the sink is consistent.
+/// Follows the source's open stream `tail` until the brake trips. Sets `made_progress` once the sink is consistent.
 pub(crate) async fn run(
     claimed: &mut ClaimedLanes<'_>,
     tail: &mut dyn Tail,
@@ -77,7 +76,7 @@ pub(crate) async fn run(
     tables: &[Arc<Table>],
     repairs: &mut mpsc::Receiver<RepairRequest>,
     made_progress: &mut bool,
-) -> Result<Infallible> {
+) -> Result<Hold> {
     claimed.opened();
     // Take a waiting repair request from the queue now, so that the next session does not repeat a repair that fails.
     // Ignore the request if the operator has left.
@@ -96,6 +95,9 @@ pub(crate) async fn run(
         }
         tasks.request_needed_head(claimed);
         record_consistent(claimed, &mut tasks.consistency)?;
+        if matches!(tasks.consistency, Consistency::Recording(_)) {
+            hold::arm(claimed).await?;
+        }
         if declare_consistent(claimed, &mut tasks.consistency) {
             *made_progress = true;
             tasks.building = Some(claimed.pipeline.sink.settle(claimed.pipeline.converter.sink_tables(tables)));
@@ -110,15 +112,16 @@ pub(crate) async fn run(
             }
             event => event?,
         };
-        match event {
-            Event::Ready(wakeup) => tasks.handle(claimed, wakeup)?,
-            Event::Poll => {}
+        if let Event::Ready(wakeup) = event
+            && let Some(hold) = tasks.handle(claimed, wakeup)?
+        {
+            return Ok(hold);
         }
     }
 }
 
 /// Lets the lanes write the changes that they have, then returns `error`.
-async fn drain_and_fail(claimed: &mut ClaimedLanes<'_>, tasks: SideTasks<'_>, error: Error) -> Result<Infallible> {
+async fn drain_and_fail(claimed: &mut ClaimedLanes<'_>, tasks: SideTasks<'_>, error: Error) -> Result<Hold> {
     drop(tasks);
     if !claimed.is_as_claimed() {
         claimed.drain().await?;
@@ -196,13 +199,13 @@ impl<'p> SideTasks<'p> {
         Ok(event)
     }
 
-    fn handle<'a: 'p>(&mut self, claimed: &mut ClaimedLanes<'a>, wakeup: Wakeup) -> Result<()> {
+    fn handle<'a: 'p>(&mut self, claimed: &mut ClaimedLanes<'a>, wakeup: Wakeup) -> Result<Option<Hold>> {
         match wakeup {
             Wakeup::Batch(batch) => {
                 if batch.rows().any(|row| row.op != Op::Delete && !row.table.is_pseudo()) {
                     claimed.pipeline.status.update(|status| status.writes += 1);
                 }
-                claimed.dispatcher.batch(batch)?;
+                return claimed.dispatcher.changes(batch, claimed.pipeline.clock.wall());
             }
             Wakeup::Noted => {}
             Wakeup::Tables(tables) => {
@@ -238,7 +241,7 @@ impl<'p> SideTasks<'p> {
             // not read the channel while `requester` holds one.
             Wakeup::Repair(None) => self.requester = Some(oneshot::channel().0),
         }
-        Ok(())
+        Ok(None)
     }
 }
 

@@ -4,5 +4,6 @@ pub mod copy_once;
 pub(crate) mod covered_tables;
 pub(crate) mod follow;
 pub(crate) mod gap;
+pub(crate) mod hold;
 pub(crate) mod resync;
 pub(crate) mod snapshot;

@@ -11,7 +11,9 @@ use driftless_core::pages::Pages;
 use driftless_core::store::{Range, Store};
 
 pub use self::trust::{distrust, rollback};
-pub(crate) use self::trust::{refuse_lost_cluster, refuse_other_source, refuse_untrusted_source, source_entries};
+pub(crate) use self::trust::{
+    lost_cluster, refuse_other_source, refuse_untrusted_source, source_entries, untrusted_source,
+};
 use crate::admit::Fact;
 use crate::pipeline::Pipeline;
 use crate::plan::Plan;

@@ -66,12 +66,17 @@ pub async fn rollback(pipeline: &Pipeline, record: &PipelineRecord) -> Result<Op
 
 /// Fails if the source cannot be trusted, unless the operator lets it replace the replica.
 pub(crate) async fn refuse_untrusted_source(pipeline: &Pipeline) -> Result<()> {
+    untrusted_source(pipeline).await?.map_or(Ok(()), |fact| pipeline.admit(UPDATE, fact))
+}
+
+/// Calls [`distrust`], unless the operator lets the source replace the replica.
+pub(crate) async fn untrusted_source(pipeline: &Pipeline) -> Result<Option<Fact>> {
     let record =
         if pipeline.source_identity.is_some() { pipeline.sink.inspect(&pipeline.settings.id).await? } else { None };
     if pipeline.permissions().replace_copy {
-        return Ok(());
+        return Ok(None);
     }
-    distrust(pipeline, record.as_ref()).await?.map_or(Ok(()), |fact| pipeline.admit(UPDATE, fact))
+    distrust(pipeline, record.as_ref()).await
 }
 
 /// Fails if the source is not the one that was copied, unless the operator lets it replace the replica.
@@ -84,13 +89,13 @@ pub(crate) async fn refuse_other_source(pipeline: &Pipeline, record: Option<&Pip
     Ok(())
 }
 
-/// Fails if the source has lost the replica's cluster while no session ran, because its stream would now bring the
-/// deletes. Passes if the source does not answer.
-pub(crate) async fn refuse_lost_cluster(pipeline: &Pipeline, tables: &[Arc<Table>]) -> Result<()> {
+/// Finds out whether the source has lost the replica's cluster while no session ran. Its stream would now bring the
+/// deletes, and some would pass the brake. Finds nothing if the source does not answer.
+pub(crate) async fn lost_cluster(pipeline: &Pipeline, tables: &[Arc<Table>]) -> Result<Option<Fact>> {
     let (Some(_), Some(key), Some(table)) =
         (&pipeline.source_identity, pipeline.converter.identity_key(), tables.last())
     else {
-        return Ok(());
+        return Ok(None);
     };
     let found = async {
         match compare_clusters(pipeline, table, key).await? {
@@ -100,8 +105,8 @@ pub(crate) async fn refuse_lost_cluster(pipeline: &Pipeline, tables: &[Arc<Table
         }
     };
     match found.await {
-        Err(error) if error.fault().is_recoverable() => Ok(()),
-        found => found?.map_or(Ok(()), |fact| pipeline.admit(UPDATE, fact)),
+        Err(error) if error.fault().is_recoverable() => Ok(None),
+        found => found,
     }
 }
 

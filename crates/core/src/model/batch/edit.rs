@@ -129,6 +129,14 @@ impl Batch {
         }
     }
 
+    /// Removes the source transaction that has the change at `index`, and all later ones.
+    pub fn truncate_before(&mut self, index: usize) {
+        let points = self.buffers.points.partition_point(|point| point.changes <= index);
+        self.buffers.points.truncate(points);
+        self.buffers.ends.retain(|(point, _)| *point < points);
+        self.buffers.changes.truncate(self.closed());
+    }
+
     /// Clears the resume points, so that a scan by key can reuse this batch for its next page. The batch must be empty.
     pub fn clear_resume_points(&mut self) {
         assert!(self.is_empty(), "a batch must have no changes when `clear_resume_points` is called");

@@ -1,0 +1,204 @@
+//! Decides whether changes would destroy the replica (P13). Pure: the caller passes the rows and the time.
+//!
+//! A delete does not say whether its item had an expiry, and a put does not say what it replaces. So the brake keeps a
+//! *census* of the replica: the values of the few vital items, and for each class a hash of each key without expiry.
+//! Judging a batch then takes no request to either side.
+//!
+//! A class is compared with its largest size within [`WINDOW`]. So items that come and go never add up.
+
+use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::hash::BuildHasher;
+use std::sync::Arc;
+
+use driftless_core::convert::Converter;
+use driftless_core::model::{Batch, Damage, Hold, Micros, Op, Row, commit_time};
+use foldhash::quality::FixedState;
+
+/// The time within which deletions add up, in microseconds of commit time: five minutes.
+pub const WINDOW: Micros = 300_000_000;
+/// LIMIT: keys that the census has of one class; they take 150 KiB. Of a larger class it has a uniform sample, whose
+/// standard error at a threshold of 20 % is at most half a percentage point.
+const SAMPLE: usize = 14_000;
+const HASHER: FixedState = FixedState::with_seed(0x62_7261_6b65);
+
+/// How many items without expiry a class may lose within [`WINDOW`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Threshold {
+    /// The brake trips above this share, in percent. At 100, only vital items trip it.
+    pub percent: u8,
+    /// It never trips for fewer items.
+    pub min_items: u64,
+}
+
+impl Default for Threshold {
+    fn default() -> Self {
+        Self { percent: 20, min_items: 10 }
+    }
+}
+
+/// The items without expiry of one class.
+#[derive(Clone, Default)]
+struct ClassCensus {
+    /// The hashes that begin with `level` zero bits.
+    keys: HashSet<u64, FixedState>,
+    level: u32,
+    /// The sizes of `keys` before recent deletions, with their times. Sizes fall from front to back.
+    peaks: VecDeque<(Micros, usize)>,
+}
+
+impl ClassCensus {
+    fn insert(&mut self, hash: u64) {
+        if hash.leading_zeros() >= self.level && self.keys.insert(hash) && self.keys.len() > SAMPLE {
+            self.level += 1;
+            self.keys.retain(|hash| hash.leading_zeros() >= self.level);
+            self.peaks.clear();
+        }
+    }
+
+    /// Notes that the class had `size` keys until the time `at`. Returns how many items it has just lost.
+    fn shrunk(&mut self, size: usize, at: Micros) -> u64 {
+        let recent = self.peaks.partition_point(|(then, _)| *then < at.saturating_sub(WINDOW));
+        self.peaks.drain(..recent);
+        self.peaks.truncate(self.peaks.partition_point(|(_, peak)| *peak > size));
+        self.peaks.push_back((at, size));
+        self.items(size - self.keys.len())
+    }
+
+    /// Returns when the class began to shrink within the window before `now`, and how many items it has lost since.
+    fn decline(&self, now: Micros) -> Option<(Micros, u64)> {
+        let (since, peak) = self.peaks.iter().find(|(then, _)| *then >= now.saturating_sub(WINDOW))?;
+        (*peak > self.keys.len()).then(|| (*since, self.items(peak - self.keys.len())))
+    }
+
+    fn items(&self, sampled: usize) -> u64 {
+        (sampled as u64) << self.level
+    }
+}
+
+/// The census of one replica, including the changes that are on their way there.
+#[derive(Clone)]
+pub struct Brake {
+    converter: Arc<dyn Converter>,
+    threshold: Threshold,
+    classes: BTreeMap<String, ClassCensus>,
+    vital: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// While this is false, the brake only keeps its census.
+    pub is_armed: bool,
+}
+
+impl Brake {
+    /// Creates the brake of an empty replica. It is not armed.
+    pub fn new(converter: Arc<dyn Converter>, threshold: Threshold) -> Self {
+        Self { converter, threshold, classes: BTreeMap::new(), vital: BTreeMap::new(), is_armed: false }
+    }
+
+    /// Notes a row that the replica has (`from_sink`), or a change that it gets without being judged.
+    pub fn note(&mut self, row: Row<'_>, from_sink: bool) {
+        self.apply(row, from_sink, None);
+    }
+
+    /// Judges a batch of the change stream. If the brake trips, cuts `batch` before the damage, and returns the hold.
+    /// The census is useless after that. `now` stands in for unknown commit times.
+    pub fn judge(&mut self, batch: &mut Batch, now: Micros) -> Option<Hold> {
+        let mut deletions = Vec::new();
+        for index in 0..batch.len() {
+            let row = batch.row(index);
+            let at = if row.at == 0 { now } else { row.at };
+            let (deleted, damage) = self.apply(row, false, self.is_armed.then_some(at));
+            deletions.extend((deleted > 0).then_some((index, at, deleted)));
+            let Some(damage) = damage.filter(|_| self.is_armed) else { continue };
+            // A wipe that goes key by key has already passed through other classes.
+            let declines = self.classes.values().filter_map(|class| class.decline(at));
+            let (began, lost) = declines.fold((at, 0), |(began, lost), (since, more)| (began.min(since), lost + more));
+            deletions.retain(|(_, at, _)| *at >= began);
+            batch.truncate_before(deletions.first().map_or(index, |(first, ..)| *first));
+            return Some(Hold {
+                before: commit_time(began.saturating_sub(1)),
+                applied: lost.saturating_sub(deletions.iter().map(|(.., deleted)| deleted).sum()),
+                ..Hold::new(damage, commit_time(now).unwrap_or_default())
+            });
+        }
+        None
+    }
+
+    /// Strikes a row of the source from a copy of the census. After the last row, the copy has what a resync removes.
+    pub fn strike(&mut self, row: Row<'_>) {
+        if self.converter.is_permanent(row, false) != Some(true) {
+            return;
+        }
+        if let Some(class) = self.converter.class(row).and_then(|name| self.classes.get_mut(name)) {
+            class.keys.remove(&HASHER.hash_one(row.key));
+        }
+        if let Some(old) = self.vital.get(row.key)
+            && self.converter.loss(row.key, old, self.converter.vital_value(row, false).as_deref()).is_none()
+        {
+            self.vital.remove(row.key);
+        }
+    }
+
+    /// Judges a resync by what it would remove; see [`Brake::strike`].
+    pub fn judge_resync(&self, removed: &Self) -> Option<Damage> {
+        let vital = removed.vital.iter().find_map(|(key, old)| self.converter.loss(key, old, None));
+        vital.map(Damage::Source).or_else(|| {
+            self.classes.iter().zip(removed.classes.values()).find_map(|((name, all), removed)| {
+                self.threshold.judge(name, all.items(removed.keys.len()), all.items(all.keys.len()))
+            })
+        })
+    }
+
+    /// Updates the census. Deletions count only if they have a time `at`. Returns their number, and the damage.
+    fn apply(&mut self, row: Row<'_>, from_sink: bool, at: Option<Micros>) -> (u64, Option<Damage>) {
+        let stays = match row.op {
+            Op::Put | Op::Patch => self.converter.is_permanent(row, from_sink),
+            Op::Delete | Op::Clear => Some(false),
+        };
+        let mut damage = self.apply_vital(row, from_sink, stays != Some(false)).map(Damage::Source);
+        let (mut deleted, threshold) = (0, self.threshold);
+        let mut count = |name: &str, class: &mut ClassCensus, size: usize| {
+            let Some(at) = at.filter(|_| class.keys.len() < size) else { return };
+            deleted += class.shrunk(size, at);
+            let lost = class.decline(at).map_or(0, |(_, lost)| lost);
+            damage = damage.take().or_else(|| threshold.judge(name, lost, lost + class.items(class.keys.len())));
+        };
+        if row.op == Op::Clear {
+            let table = &row.table.name;
+            for (name, class) in self.classes.iter_mut().filter(|(name, _)| table.is_empty() || table == *name) {
+                let size = class.keys.drain().count();
+                count(name, class, size);
+            }
+        } else if let Some((name, stays)) = self.converter.class(row).zip(stays) {
+            let hash = HASHER.hash_one(row.key);
+            match self.classes.get_mut(name) {
+                Some(class) if stays => class.insert(hash),
+                None if stays => self.classes.entry(name.to_owned()).or_default().insert(hash),
+                Some(class) => {
+                    let size = class.keys.len();
+                    class.keys.remove(&hash);
+                    count(name, class, size);
+                }
+                None => {}
+            }
+        }
+        (deleted, damage)
+    }
+
+    /// Updates the vital items. Returns what the cluster has lost.
+    fn apply_vital(&mut self, row: Row<'_>, from_sink: bool, stays: bool) -> Option<String> {
+        let converter = &self.converter;
+        if row.op == Op::Clear {
+            return std::mem::take(&mut self.vital).iter().find_map(|(key, old)| converter.loss(key, old, None));
+        }
+        let new = if stays { Some(converter.vital_value(row, from_sink)?) } else { None };
+        let loss = self.vital.remove(row.key).and_then(|old| converter.loss(row.key, &old, new.as_deref()));
+        let is_vital = |value: &Vec<u8>| converter.loss(row.key, value, None).is_some();
+        self.vital.extend(new.filter(is_vital).map(|value| (row.key.to_vec(), value)));
+        loss
+    }
+}
+
+impl Threshold {
+    fn judge(self, class: &str, deleted: u64, of: u64) -> Option<Damage> {
+        let trips = deleted >= self.min_items && deleted * 100 > of * u64::from(self.percent);
+        trips.then(|| Damage::Deletions { class: class.to_owned(), deleted, of })
+    }
+}

@@ -1,0 +1,163 @@
+//! `promote --at`: sets a replica back to an earlier state from the journal.
+//!
+//! The preview restores that state into a scratch backend, and adds the newer locks. So every frame has been read, and
+//! the result checked, before the replica changes. The promotion then copies the differences, as `clone` does.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use driftless_core::convert::Codec;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Changes, Checkpoint, Claim, Commit, Damage, Hold, Micros, Op, Owner, Row};
+use driftless_core::pages::each_row;
+use driftless_core::telemetry::waits::waiting;
+use driftless_core::timing::wall_clock;
+use driftless_engine::admit::Permissions;
+use driftless_engine::plan;
+use driftless_engine::status::StatusHandle;
+use driftless_journal::Reader;
+use driftless_teleport::rewind::{Consequences, Rewind};
+use jiff::Timestamp;
+use tokio_util::sync::CancellationToken;
+use tracing::instrument::WithSubscriber as _;
+use tracing::subscriber::NoSubscriber;
+
+use crate::config::{Config, Pipeline};
+use crate::ops::journal::Bound;
+use crate::ops::promote::catch_up::own;
+use crate::ops::restore::restore;
+use crate::ops::route::Route;
+use crate::ops::scratch::Scratch;
+use crate::ops::shared::Log;
+use crate::ops::{copy, hold, shared, status, work};
+
+/// An earlier state, ready to be written.
+pub(super) struct EarlierState {
+    /// The moment that the operator has asked for.
+    pub at: Timestamp,
+    /// Whether the journal has later changes, which proves that it has all earlier ones.
+    pub is_complete: bool,
+    pub consequences: Consequences,
+    pub warning: Option<String>,
+    /// Its destination is the scratch backend.
+    pub scratch: Route,
+    _folder: Scratch,
+}
+
+/// The newer locks, as bodies of the scratch backend.
+type Locks = BTreeMap<Vec<u8>, Vec<u8>>;
+
+impl EarlierState {
+    /// Restores the state that the source of `route` had at the time `at`. Changes neither side.
+    pub(super) async fn restore(config: &Config, route: &Route, at: Timestamp) -> Result<Self> {
+        if !route.is_cluster() || route.source.topic.is_some() {
+            return Err(Error::config(
+                "that works only for a cluster's state, without a topic; use `restore --at` with an empty destination",
+            ));
+        }
+        let busy = || Error::transient("another `promote --at` of this pipeline is running");
+        let folder = Scratch::new(&route.local, "rewind")?.ok_or_else(busy)?;
+        let fill = Pipeline { dst: folder.backend()?, ..route.pipeline.clone() };
+        let (bound, status) = (Bound::Time(at.as_microsecond()), StatusHandle::new(&fill.name));
+        let restoring = Box::pin(restore(config, &fill, &bound, false, status, CancellationToken::new()));
+        // Its log lines would read as if the replica were written.
+        let restored = waiting("the journal to restore that state", restoring.with_subscriber(NoSubscriber::default()))
+            .await?
+            .ok_or_else(Error::stopped)?;
+        let reached = status::inspect(route).await?.map(|record| record.frontier().tail()).unwrap_or_default();
+        if !restored.later && !shared::captured(config, &fill)?.is_some_and(|end| end.covers_open_partitions(&reached))
+        {
+            return Err(Error::config(
+                "this journal ends before the replica does; use the machine that ran the pipeline at that time",
+            ));
+        }
+        let scratch = Route::open(config, &fill)?;
+        let ((rewind, locks), unread) = compare(config, route, &scratch, at.as_microsecond()).await?;
+        if let Some(kind) = &rewind.rotated {
+            return Err(Error::config(format!(
+                "the {kind} authority was rotated since, and agents trust its new keys; choose a later time"
+            )));
+        }
+        add_locks(&scratch, &locks).await?;
+        let warning = unread.map(|error| format!("newer locks may be missing: {error}"));
+        Ok(Self {
+            at,
+            is_complete: restored.later,
+            consequences: rewind.consequences(),
+            warning,
+            scratch,
+            _folder: folder,
+        })
+    }
+
+    /// Makes the replica of `pipeline` equal to this state. May be repeated.
+    pub(super) async fn write(&self, config: &Config, pipeline: &Pipeline) -> Result<()> {
+        let copy = Pipeline { src: Arc::clone(&self.scratch.pipeline.dst), ..pipeline.clone() };
+        let mut route = Route::between(config, &copy, config.open_source(&copy)?)?;
+        let ownership = own(&route.local, &route.timing.limits).await?;
+        // The pipeline's own lanes write it. That fences its process, and drops its positions.
+        let gone = || Error::transient("another process has just removed the pipeline's record");
+        let record = status::inspect(&route).await?.ok_or_else(gone)?;
+        route.scope = record.scope.clone();
+        // After a crash, `run` must not take the half-written replica for one that needs a resync.
+        let gap_in = Some(plan::generation(&record.checkpoints()));
+        hold::edit(&route, |_| {
+            Some(Hold { before: Some(self.at), gap_in, ..Hold::new(Damage::Rewind, Timestamp::now()) })
+        })
+        .await?;
+        let status = StatusHandle::new(&pipeline.name);
+        let mut work = work::pipeline(&route, config, ownership.owner().clone(), status, CancellationToken::new());
+        work.settings.permissions = Permissions {
+            starts_with_diff: true,
+            replace_copy: true,
+            prune: true,
+            takeover: true,
+            ..Permissions::default()
+        };
+
+        waiting("the replica to go back", Box::pin(copy::once(work, &route))).await.map(drop)
+    }
+}
+
+/// Compares the state in `scratch` with the replica, and with the changes after the time `at`.
+async fn compare(
+    config: &Config,
+    route: &Route,
+    scratch: &Route,
+    at: Micros,
+) -> Result<((Rewind, Locks), Option<Error>)> {
+    let (mut found, [of_source, of_scratch]) = (<(Rewind, Locks)>::default(), scratch.codecs.clone());
+    each_row(&*scratch.whole_sink, |row| found.0.earlier(row, &*of_scratch)).await?;
+    let now = wall_clock();
+    let later = move |(rewind, locks): &mut (Rewind, Locks), row: Row<'_>, codec: &dyn Codec| {
+        let mut body = Vec::new();
+        let has_expired = row.op == Op::Put && codec.expired(row, now).unwrap_or(true);
+        if !has_expired
+            && rewind.later(row, codec)
+            && codec.item(row).and_then(|item| of_scratch.encode(row, &item, now, &mut body)).is_ok()
+        {
+            locks.insert(row.key.to_vec(), body);
+        }
+    };
+    each_row(&*route.sink.store, |row| later(&mut found, row, &*route.codecs[1])).await?;
+    let changes = move |found: &mut _, batch: &Batch| {
+        batch.rows().filter(|row| row.at > at).for_each(|row| later(found, row, &*of_source))
+    };
+    Log::of(config, &route.pipeline)?.fold(move |disk, keys| Reader::at_time(disk, keys, at + 1), found, changes).await
+}
+
+async fn add_locks(scratch: &Route, locks: &Locks) -> Result<()> {
+    let (mut rows, mut changes) = (Batch::unpooled(), Changes::default());
+    let table = rows.table(&Arc::default());
+    locks.iter().for_each(|(key, body)| rows.push(Op::Put, false, table, key, body, 0));
+    let batch = changes.hold(&Arc::new(rows));
+    for index in 0..locks.len() as u32 {
+        changes.pick(batch, index);
+    }
+    let (pipeline, owner, scope) = (scratch.id.clone(), Owner("promote".into()), scratch.scope.clone());
+    let claim = Claim { pipeline, lane: 0, owner, scope, seen_epoch: None, seen_commit: None, foreign: true };
+    let (lane, mut writer) = scratch.sink.sink.claim(&claim).await?;
+    writer
+        .commit(Arc::new(Commit { number: lane.number + 1, changes, forget: Vec::new(), upto: Checkpoint::default() }))
+        .await
+}
