@@ -133,6 +133,7 @@ fn describe() {
     describe_gauge!(names::LEASES_OVERDUE, Unit::Count, "Leases of an etcd source that were not read again in time");
     describe_gauge!(names::SHARDS_READ, Unit::Count, "Shards of a DynamoDB source that driftless reads");
     describe_counter!(names::STREAM_REFUSED, Unit::Count, "Requests to a DynamoDB stream that were throttled");
+    describe_counter!(names::REJECTED, Unit::Count, "Forged, malformed or replayed records in a Kafka topic");
     describe_counter!(names::LISTINGS, Unit::Count, "Successful full listings of objects");
     describe_gauge!(names::REWRITTEN, Unit::Count, "Objects overwritten at the source, possibly by a forgery");
     describe_gauge!(names::DRILL_AGE, Unit::Seconds, "Time since the last drill that passed; NaN if none has");

@@ -58,6 +58,8 @@ pub mod names {
     pub const SHARDS_READ: &str = "driftless_shards_read";
     /// Requests that a change stream refused because a shard got too many of them.
     pub const STREAM_REFUSED: &str = "driftless_stream_refused_total";
+    /// Records of a topic that were skipped because they are forged, malformed or replayed; label `topic`.
+    pub const REJECTED: &str = "driftless_rejected_records_total";
     /// Full listings of a pipeline's objects that have succeeded.
     pub const LISTINGS: &str = "driftless_listings_total";
     /// Objects, such as session recordings, that were overwritten at the source. Counted by the last full listing.

@@ -23,9 +23,8 @@ use std::fmt;
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk, Salt};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD_NO_PAD;
 use driftless_core::error::{Error, Result};
+use driftless_core::key;
 
 /// Bytes that encryption adds to a payload.
 pub(crate) const TAG: usize = 16;
@@ -64,14 +63,8 @@ impl Key {
     /// # Errors
     /// Config, when `text` is neither.
     pub fn parse(text: &str) -> Result<Self> {
-        let text = text.trim();
-        let bytes = if text.len() == 2 * KEY { hex(text) } else { base64(text) };
-        bytes.map(|bytes| Self::new(&bytes)).ok_or_else(|| {
-            Error::config(format!(
-                "cannot read a key of the journal: it must be {KEY} bytes, as {} hexadecimal digits or as base64",
-                2 * KEY
-            ))
-        })
+        let wrong = || Error::config(format!("cannot read a key of the journal: it must be {}", key::FORM));
+        key::decode(text).map(|bytes| Self::new(&bytes)).ok_or_else(wrong)
     }
 
     /// Returns the id by which segments name the key.
@@ -86,17 +79,6 @@ impl Key {
         let okm = self.extracted.expand(&info, &AES_256_GCM).expect("HKDF must be able to give 32 bytes");
         SegmentKey(LessSafeKey::new(UnboundKey::from(okm)))
     }
-}
-
-fn hex(text: &str) -> Option<[u8; KEY]> {
-    hex::decode(text).ok()?.try_into().ok()
-}
-
-/// Decodes a key from standard or URL-safe base64. The unused bits of the last digit must be zero. Otherwise several
-/// texts would be the same key.
-fn base64(text: &str) -> Option<[u8; KEY]> {
-    let text = text.strip_suffix('=').unwrap_or(text).replace('-', "+").replace('_', "/");
-    STANDARD_NO_PAD.decode(text).ok()?.try_into().ok()
 }
 
 impl fmt::Debug for Key {

@@ -26,7 +26,6 @@ pub(crate) const HEADER: &str = match C_HEADER.to_str() {
     Ok(name) => name,
     Err(_) => panic!("the name of the header must be UTF-8"),
 };
-const VERSION: u8 = 1;
 
 /// The field of a key in which Debezium names the table, if several tables share a topic.
 const TABLE_FIELD: &str = "__dbz__physicalTableIdentifier";
@@ -70,11 +69,11 @@ pub(crate) enum Effect<'a> {
     Tombstone,
 }
 
-/// The value of the header [`HEADER`]: a version byte, then these fields in bincode's standard encoding.
+/// The header [`HEADER`] inside its seal: these fields in bincode's standard encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 pub(crate) struct Header<'a> {
-    /// Number of the record in its partition, from 1.
-    pub(crate) sequence: u64,
+    /// The digest of the partition after this record, see [`crate::census`]; 0 without a key.
+    pub(crate) digest: u64,
     pub(crate) table: TableId,
     /// See [`Row::at`].
     pub(crate) at: Micros,
@@ -89,16 +88,13 @@ impl<'a> Header<'a> {
     /// Replaces the contents of `out` by the header's value.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
         out.clear();
-        let written = bincode::encode_into_std_write((VERSION, self), out, bincode::config::standard());
+        let written = bincode::encode_into_std_write(self, out, bincode::config::standard());
         written.map(drop).map_err(|_| Error::bug("cannot encode the header of a record"))
     }
 
     /// Decodes the header's value.
     pub(crate) fn decode(bytes: &'a [u8]) -> Result<Self> {
-        let (&VERSION, rest) = bytes.split_first().ok_or_else(damaged)? else {
-            return Err(Error::config("a newer driftless wrote this record; use that version"));
-        };
-        Ok(bincode::borrow_decode_from_slice(rest, bincode::config::standard()).map_err(|_| damaged())?.0)
+        Ok(bincode::borrow_decode_from_slice(bytes, bincode::config::standard()).map_err(|_| damaged())?.0)
     }
 
     /// Returns the body that the record sets; `None` if it removes its key. `value` is the record's value.
@@ -334,7 +330,7 @@ mod tests {
         let row = Row { op, fresh: false, table: &table, key, body: &body, from: None, at: 5_000 };
         let [mut keys, mut values, mut header] = [const { Vec::new() }; 3];
         let effect = encoder.encode(row, 7_000, &mut keys, &mut values).unwrap();
-        Header { sequence: 300, table: 0, at: row.at, fresh: false, key, effect }.encode(&mut header).unwrap();
+        Header { digest: 300, table: 0, at: row.at, fresh: false, key, effect }.encode(&mut header).unwrap();
         [keys, values, header]
     }
 
@@ -342,7 +338,7 @@ mod tests {
     fn a_record_has_the_bytes_of_the_first_release() {
         let [key, value, header] = record(Format::Json, Op::Put, b"/a", b"hi");
         assert_eq!(key, br#"{"key":"/a"}"#);
-        assert_eq!(header, b"\x01\xfb\x2c\x01\x00\xfb\x10\x27\x00\x02/a\x02\x02\x00\x00\x2c\x30");
+        assert_eq!(header, b"\xfb\x2c\x01\x00\xfb\x10\x27\x00\x02/a\x02\x02\x00\x00\x2c\x30");
         let source = json!({ "version": env!("CARGO_PKG_VERSION"), "connector": "etcd", "name": "teleport",
             "db": "teleport", "schema": "", "table": "teleport", "ts_ms": 5, "snapshot": "false" });
         let after = json!({ "key": "/a", "value": "aGk=", "expires": null, "revision": "" });
@@ -363,7 +359,7 @@ mod tests {
 
         #[test]
         fn no_bytes_cause_a_panic(header: Vec<u8>, value: Vec<u8>) {
-            if let Ok(header) = Header::decode(&[&[VERSION], &header[..]].concat()) {
+            if let Ok(header) = Header::decode(&header) {
                 drop(header.body(&value, &mut Vec::new()).map(|body| body.map(convert::item)));
             }
         }

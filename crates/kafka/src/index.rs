@@ -1,11 +1,9 @@
 //! An index that holds the newest row of each key, for a set of partitions. Kafka cannot look up a key, so driftless
 //! reads the partitions into a temporary SQLite file. All functions block.
 //!
-//! Only copies, comparisons, clears and patches need the file. The file holds secrets, so only its owner may read it.
-//! driftless unlinks the file at once, so that the space is freed when the process ends, even after a crash.
+//! Only copies, comparisons, clears and patches need the file.
 
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,9 +13,12 @@ use parking_lot::Mutex;
 use rdkafka::Message as _;
 use rusqlite::{Connection, OptionalExtension as _, params};
 
-use crate::state::{LogPosition, TableId};
+use crate::census::Census;
+use crate::format::Header;
+use crate::state::{CaptureState, LogPosition, Serial, TableId};
+use crate::temporary::{self, fault};
 use crate::topic::reader::{
-    PartitionReader, {self},
+    PartitionReader, Target, {self},
 };
 use crate::topic::{Metadata, Topic};
 
@@ -26,16 +27,14 @@ const MAX_IDLE: Duration = Duration::from_secs(60);
 /// LIMIT: bytes that the reader may read ahead.
 const PREFETCH: usize = 4 << 20;
 
-/// Creates the table. The pragmas turn durability off, because the file need not survive a crash.
-const SCHEMA: &str = "pragma journal_mode = off; pragma synchronous = off; pragma locking_mode = exclusive;
-    pragma cache_size = -4096; pragma temp_store = memory;
-    create table rows (name text, key blob, id integer, body blob, primary key (name, key))";
+const SCHEMA: &str = "create table rows (name text, key blob, id integer, body blob, primary key (name, key))";
 
 /// The rows of some partitions. Reads nothing before its first use.
 pub(crate) struct Index {
     topic: Arc<Topic>,
     partitions: Vec<i32>,
-    /// The folder for the file. If it does not exist, the file goes into the system's folder for temporary files.
+    /// Whether reads fail if rows are missing. The capture must see such a topic as it is, to repair it.
+    must_be_whole: bool,
     folder: PathBuf,
     rows: Mutex<Option<Rows>>,
     /// The end of each partition after this process's last commit. Before a read, the index catches up to these ends.
@@ -50,18 +49,30 @@ pub(crate) struct Rows {
     /// The reader that fills the file; `None` while the topic does not exist.
     reader: Option<PartitionReader>,
     metadata: Metadata,
+    /// For each partition: the serial and the digest in the last record that was accepted.
+    pub(crate) last: Vec<(Serial, u64)>,
+    pub(crate) census: Option<Census>,
     /// When the file was last used; `None` if it is kept for as long as the index lives.
     used: Option<Instant>,
+}
+
+/// The whole topic, as the capture finds it when it claims it.
+pub(crate) struct Survey {
+    pub(crate) rows: Rows,
+    /// How far each partition was read.
+    pub(crate) ends: Vec<Target>,
 }
 
 /// A row without its key: the id of its table, the table, and the body.
 pub(crate) type IndexedRow = (TableId, Arc<Table>, Vec<u8>);
 
 impl Index {
-    pub(crate) fn new(topic: &Arc<Topic>, partitions: impl Iterator<Item = u16>, folder: PathBuf) -> Self {
+    /// Creates the index of an applier's `partition`, or with `None` the capture's index of all partitions.
+    pub(crate) fn new(topic: &Arc<Topic>, partition: Option<u16>, folder: PathBuf) -> Self {
         Self {
             topic: Arc::clone(topic),
-            partitions: partitions.map(i32::from).collect(),
+            partitions: partition.map_or(0..topic.options.partitions, |one| one..one + 1).map(i32::from).collect(),
+            must_be_whole: partition.is_some(),
             folder,
             rows: Mutex::default(),
             written: Mutex::default(),
@@ -81,14 +92,37 @@ impl Index {
         // After an error the file is dropped, because it may lack records that the reader has already consumed.
         let mut rows = match slot.take().filter(|rows| lineage(&rows.metadata) == lineage(&metadata)) {
             Some(rows) => Rows { metadata, used: rows.used.map(|_| Instant::now()), ..rows },
-            None => {
-                let (topic, file) = (Arc::clone(&self.topic), create(&self.folder)?);
-                Rows { topic, file, reader: None, metadata, used: Some(Instant::now()) }
-            }
+            None => self.empty(metadata, self.must_be_whole)?,
         };
-        let written = self.written.lock().clone();
-        rows.catch_up(&self.partitions, &written)?;
+        // A transaction's state and its changes become visible at slightly different times, in either order.
+        let (state, written) = (rows.metadata.state.clone(), self.written.lock().clone());
+        rows.catch_up(&self.partitions, &[&written, state.as_ref().map_or(&[], |state| &state.ends)])?;
+        if state
+            .is_some_and(|state| !self.partitions.iter().all(|partition| rows.is_whole(&state, *partition as usize)))
+        {
+            let what = "records of another program have displaced some of its rows; driftless waits until the capture \
+                        has written them again; if this lasts, restart the capture";
+            return Err(Error::transient(what).during(self.topic.attempt("apply")));
+        }
         read(slot.insert(rows))
+    }
+
+    fn empty(&self, metadata: Metadata, has_census: bool) -> Result<Rows> {
+        let (topic, file) = (Arc::clone(&self.topic), temporary::create(&self.folder, SCHEMA)?);
+        let (key, count) = (topic.options.key.clone().filter(|_| has_census), topic.options.partitions);
+        let census = key.map(|key| Census::new(key, count, &self.folder)).transpose()?;
+        let last = vec![Default::default(); count.into()];
+        Ok(Rows { topic, file, reader: None, metadata, last, census, used: Some(Instant::now()) })
+    }
+
+    /// If the topic has a key, reads it as a new applier would find it, with a census. Continues an `earlier` survey.
+    pub(crate) fn survey(&self, earlier: Option<Survey>) -> Result<Option<Survey>> {
+        if self.topic.options.key.is_none() {
+            return Ok(None);
+        }
+        let mut rows = earlier.map_or_else(|| self.empty(Metadata::default(), true), |earlier| Ok(earlier.rows))?;
+        rows.metadata = self.topic.read()?;
+        Ok(Some(Survey { ends: rows.catch_up(&self.partitions, &[])?, rows }))
     }
 
     /// Drops the file if it has been unused for [`MAX_IDLE`].
@@ -99,54 +133,61 @@ impl Index {
     }
 }
 
-fn create(folder: &Path) -> Result<Connection> {
-    let folder = if folder.is_dir() { folder.to_owned() } else { std::env::temp_dir() };
-    let path = folder.join(format!("driftless-rows-{}", uuid::Uuid::new_v4().simple()));
-    let failed =
-        |error| Error::transient(format!("cannot create a temporary file in {}", folder.display())).because(error);
-    std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).map_err(failed)?;
-    let file = Connection::open(&path).and_then(|file| file.execute_batch(SCHEMA).map(|()| file));
-    std::fs::remove_file(&path).map_err(failed)?;
-    file.map_err(fault)
-}
-
-fn fault(error: rusqlite::Error) -> Error {
-    Error::transient("cannot index the topic in a temporary file under `state_dir`").because(error)
-}
-
 impl Rows {
-    fn catch_up(&mut self, partitions: &[i32], written: &[LogPosition]) -> Result<()> {
-        let Self { topic, file, reader, metadata, .. } = self;
+    /// Reads the `partitions` to their ends, and at least to the `known` ends. Returns how far it has read.
+    fn catch_up(&mut self, partitions: &[i32], known: &[&[LogPosition]]) -> Result<Vec<Target>> {
+        let Self { topic, file, reader, metadata, last, census, .. } = self;
         let (cluster, name) = (&topic.cluster, &topic.options.topic);
         if reader.is_none() && cluster.describe(name)?.1.is_some() {
             let from: Vec<_> = partitions.iter().map(|partition| (*partition, 0)).collect();
             *reader = Some(PartitionReader::open(cluster, name, &from, PREFETCH)?);
         }
-        let Some(reader) = reader else { return Ok(()) };
+        let Some(reader) = reader else { return Ok(Vec::new()) };
         let mut targets = Vec::new();
         for &partition in partitions {
-            // A transaction's state and its changes become visible at slightly different times, in either order.
-            let recorded = metadata.state.as_ref().and_then(|state| state.ends.get(partition as usize));
-            let ends = recorded.into_iter().chain(written.get(partition as usize)).map(|end| end.offset);
+            let ends = known.iter().filter_map(|ends| ends.get(partition as usize)).map(|end| end.offset);
             targets.push((partition, ends.fold(cluster.offsets(name, partition)?.1, i64::max)));
         }
         let (mut scratch, transaction) = (Vec::new(), file.transaction().map_err(fault)?);
         let mut put = transaction.prepare("insert or replace into rows values (?1, ?2, ?3, ?4)").map_err(fault)?;
         let mut delete = transaction.prepare("delete from rows where name = ?1 and key = ?2").map_err(fault)?;
+        let (mut seal, mut plain) = (metadata.state.as_ref().map(|state| topic.seal(state)), Vec::new());
         reader.read_to(&targets, |record| {
-            let Some(header) = reader::header(record)? else {
-                let taken = || Error::config("another program has written to the topic; capture into an unused topic");
-                return if metadata.state.is_some() { Ok(()) } else { Err(taken()) };
+            let Some(seal) = &mut seal else {
+                return Err(match topic.read()?.state {
+                    Some(_) => Error::transient("a capture has just claimed the topic"),
+                    None => Error::config("another program has written to the topic; capture into an unused topic"),
+                });
             };
+            let (at, last) = (reader::address(record), &mut last[record.partition() as usize]);
+            let opened = reader::open(seal, record, &mut plain);
+            let header = opened.as_ref().map(|opened| Header::decode(opened.header)).transpose()?;
+            let Some((opened, header)) = opened.filter(|opened| opened.serial > last.0).zip(header) else {
+                topic.reject(record);
+                return census.as_ref().map_or(Ok(()), |census| census.reject(at, header));
+            };
+            *last = (opened.serial, header.digest);
+            if let Some(census) = census {
+                census.accept(at, opened.serial, &header)?;
+            }
             let table = topic.table(metadata, header.table)?;
-            let done = match header.body(record.payload().unwrap_or_default(), &mut scratch)? {
+            let done = match header.body(opened.value, &mut scratch)? {
                 Some(body) => put.execute(params![table.name, header.key, header.table.cast_signed(), body]),
                 None => delete.execute(params![table.name, header.key]),
             };
             done.map(drop).map_err(fault)
         })?;
         drop((put, delete));
-        transaction.commit().map_err(fault)
+        transaction.commit().map(|()| targets).map_err(fault)
+    }
+
+    /// Returns false if the census shows that `partition` has other rows than the capture wrote. The rows may be newer
+    /// than `state`.
+    pub(crate) fn is_whole(&self, state: &CaptureState, partition: usize) -> bool {
+        let (serial, digest) = self.last[partition];
+        let is_newer = state.ends.get(partition).is_some_and(|end| serial > end.serial);
+        let written = if is_newer { Some(&digest) } else { state.digests.get(partition) };
+        self.census.as_ref().is_none_or(|census| census.digests.get(partition) == written)
     }
 
     /// Keeps the file for as long as the index lives, because it will be needed again.

@@ -11,8 +11,10 @@
 //! | `admin` | creates topics, and checks their settings |
 //! | `state` | the capture's state, and positions; pure |
 //! | `format`, `convert` | a change as a record; Teleport's items as bodies; pure |
+//! | `crypt` | authenticates and encrypts a record; pure |
+//! | `census` | proves that a partition has exactly the rows that the capture wrote |
 //! | `topic::reader`, `topic` | reads partitions up to an offset; reads the newest state |
-//! | `index`, `store` | the newest row of each key, in a temporary file, for copies and comparisons |
+//! | `index`, `temporary`, `store` | the newest row of each key, in a temporary file, for copies and comparisons |
 //! | `sink`, `sink::writer` | the capture: claims the topic, and writes one transaction for each commit |
 //! | `source`, `topic::group` | an applier: follows one partition; learns from the consumer group which partitions to follow |
 //!
@@ -22,8 +24,10 @@
 #![warn(unreachable_pub)]
 
 mod admin;
+mod census;
 mod client;
 mod convert;
+mod crypt;
 mod endpoint;
 mod format;
 mod index;
@@ -32,6 +36,7 @@ mod sink;
 mod source;
 mod state;
 mod store;
+mod temporary;
 mod topic;
 
 use std::sync::Arc;

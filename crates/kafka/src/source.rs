@@ -16,7 +16,8 @@ use rdkafka::message::BorrowedMessage;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use crate::format::Effect;
+use crate::crypt::{Opened, Seal};
+use crate::format::{Effect, Header};
 use crate::index::Index;
 use crate::partition::Partition;
 use crate::state::{LogPosition, TableId};
@@ -88,8 +89,9 @@ struct Follower {
     /// Caches the last result of [`Follower::table`]: a table's id, and the table's index in the current batch.
     table: Option<(TableId, u16)>,
     scratch: Vec<u8>,
-    /// Whether the follower has reported a record of another program.
-    has_warned: bool,
+    seal: Seal,
+    /// The buffer into which records are decrypted.
+    plain: Vec<u8>,
 }
 
 impl Follower {
@@ -102,8 +104,8 @@ impl Follower {
         let prepared = store::tables(topic, &mut metadata)?.iter().map(|table| table.name.clone()).collect();
         let start = [(i32::from(partition.index), log_position.offset)];
         let reader = PartitionReader::open(&topic.cluster, &topic.options.topic, &start, prefetch)?;
-        let (skip, table, scratch, has_warned) = (sent.ordinal(), None, Vec::new(), false);
-        Ok((Self { partition, id, metadata, prepared, log_position, sent, skip, table, scratch, has_warned }, reader))
+        let (skip, table, scratch, seal, plain) = (sent.ordinal(), None, Vec::new(), topic.seal(&state), Vec::new());
+        Ok((Self { partition, id, metadata, prepared, log_position, sent, skip, table, scratch, seal, plain }, reader))
     }
 
     /// Sends batches to `out` until its receiver is gone.
@@ -148,7 +150,7 @@ impl Follower {
             return Err(replaced(&topic));
         }
         let end = state.and_then(|state| state.ends.get(usize::from(index)).copied());
-        let target = end.filter(|end| end.sequence > self.log_position.sequence).map(|end| (index.into(), end.offset));
+        let target = end.filter(|end| end.serial > self.log_position.serial).map(|end| (index.into(), end.offset));
         match reader.step(POLL_TIMEOUT, target.as_slice(), |record| self.add(record, batch))? {
             Step::Passed if target.is_some() => Err(self.removed().during(topic.attempt("apply"))),
             _ => Ok(()),
@@ -156,15 +158,18 @@ impl Follower {
     }
 
     fn add(&mut self, record: &BorrowedMessage<'_>, batch: &mut Batch) -> Result<()> {
-        let Some(header) = reader::header(record)? else {
-            if !std::mem::replace(&mut self.has_warned, true) {
-                let (topic, partition, offset) = (record.topic(), record.partition(), record.offset());
-                let what = "skipping records of another program; revoke its permission to write to the topic";
-                tracing::warn!(topic, partition, offset, "{what}");
-            }
-            return Ok(());
-        };
-        if header.sequence != self.log_position.sequence + 1 {
+        let mut plain = std::mem::take(&mut self.plain);
+        match reader::open(&mut self.seal, record, &mut plain) {
+            Some(opened) if opened.serial > self.log_position.serial => self.accept(&opened, record.offset(), batch)?,
+            _ => self.partition.topic.reject(record),
+        }
+        self.plain = plain;
+        Ok(())
+    }
+
+    fn accept(&mut self, record: &Opened<'_>, offset: i64, batch: &mut Batch) -> Result<()> {
+        let header = Header::decode(record.header)?;
+        if record.serial.sequence != self.log_position.serial.sequence + 1 {
             return Err(self.removed());
         }
         if header.effect == Effect::Tombstone {
@@ -173,12 +178,12 @@ impl Follower {
             self.skip -= 1;
         } else {
             let table = self.table(header.table, batch)?;
-            match header.body(record.payload().unwrap_or_default(), &mut self.scratch)? {
+            match header.body(record.value, &mut self.scratch)? {
                 Some(body) => batch.push(Op::Put, header.fresh, table, header.key, body, header.at),
                 None => batch.push(Op::Delete, false, table, header.key, &[], header.at),
             }
         }
-        self.log_position = LogPosition { sequence: header.sequence, offset: record.offset() + 1 };
+        self.log_position = LogPosition { serial: record.serial, offset: offset + 1 };
         if self.skip == 0 {
             batch.resume_at(self.log_position.position());
         }
@@ -198,7 +203,7 @@ impl Follower {
     }
 
     fn removed(&self) -> Error {
-        let next = self.log_position.sequence + 1;
+        let next = self.log_position.serial.sequence + 1;
         Error::position_lost(format!("Kafka has removed change {next} of the partition before driftless applied it"))
     }
 }

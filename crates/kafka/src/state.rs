@@ -28,11 +28,27 @@ const MAX_SILENCE: Micros = 10_000_000;
 /// Identifies a table together with the layout of its bodies. Teleport's items have the id 0.
 pub(crate) type TableId = u64;
 
+/// Orders the records of a partition. No two have the same serial, not even those of aborted transactions. So a record
+/// is a replay unless its serial is above that of the record before it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Serial {
+    /// Rises with each producer that takes the topic.
+    pub(crate) epoch: u64,
+    /// Number of the record in its partition.
+    pub(crate) sequence: u64,
+}
+
+impl Serial {
+    pub(crate) fn bytes(self) -> [u8; 16] {
+        (u128::from(self.epoch) << 64 | u128::from(self.sequence)).to_be_bytes()
+    }
+}
+
 /// A point between two records of a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LogPosition {
-    /// Number of the last record before this point; 0 if there is none.
-    pub(crate) sequence: u64,
+    /// The serial of the last record before this point.
+    pub(crate) serial: Serial,
     /// The offset that follows the last record before this point.
     pub(crate) offset: i64,
 }
@@ -40,13 +56,15 @@ pub(crate) struct LogPosition {
 impl LogPosition {
     /// Encodes this point as a [`Position`].
     pub(crate) fn position(self) -> Position {
-        Position::at(format!("{:015}/{:015}", self.sequence, self.offset))
+        Position::at(format!("{:017}/{:015}/{:015}", self.serial.epoch, self.serial.sequence, self.offset))
     }
 
     /// The inverse of [`Self::position`]. Returns `None` if `position` is not a position in a topic.
     pub(crate) fn of(position: &Position) -> Option<Self> {
-        let (sequence, offset) = std::str::from_utf8(position.boundary()?).ok()?.split_once('/')?;
-        Some(Self { sequence: sequence.parse().ok()?, offset: offset.parse().ok()? })
+        let (epoch, rest) = std::str::from_utf8(position.boundary()?).ok()?.split_once('/')?;
+        let (sequence, offset) = rest.split_once('/')?;
+        let serial = Serial { epoch: epoch.parse().ok()?, sequence: sequence.parse().ok()? };
+        Some(Self { serial, offset: offset.parse().ok()? })
     }
 }
 
@@ -62,6 +80,8 @@ pub(crate) struct CaptureState {
     pub(crate) contents: String,
     /// The end of each partition.
     pub(crate) ends: Vec<LogPosition>,
+    /// The digest of each partition at its end, see [`crate::census`]. Empty without a key.
+    pub(crate) digests: Vec<u64>,
     /// The first offset of each partition at the time when the capture chose `lineage`. If a partition begins at a
     /// higher offset now, records were deleted.
     pub(crate) starts: Vec<i64>,
@@ -163,8 +183,8 @@ mod tests {
 
     #[test]
     fn positions_sort_in_the_order_of_the_partition() {
-        let places = [(0, 0), (9, 20), (10, 21), (10_000_000_000, 30_000_000_000)];
-        let places = places.map(|(sequence, offset)| LogPosition { sequence, offset });
+        let places = [(0, 0, 0), (9, 9, 20), (9, 10, 21), (10, 10_000_000_000, 30_000_000_000)];
+        let places = places.map(|(epoch, sequence, offset)| LogPosition { serial: Serial { epoch, sequence }, offset });
         assert!(places.map(LogPosition::position).is_sorted());
         assert_eq!(places.map(|place| LogPosition::of(&place.position().plus(3))), places.map(Some));
         assert_eq!(LogPosition::of(&Position::Start), None);

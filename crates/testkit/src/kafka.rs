@@ -13,6 +13,10 @@ use rdkafka::admin::{
     AdminClient, AdminOptions, AlterConfig, NewPartitions, NewTopic, ResourceSpecifier, TopicReplication,
 };
 use rdkafka::client::DefaultClientContext;
+use rdkafka::consumer::{BaseConsumer, Consumer as _};
+use rdkafka::error::KafkaError;
+use rdkafka::message::{Header, Headers as _, Message as _, OwnedHeaders};
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use serde_json::{Value, json};
 
@@ -46,6 +50,16 @@ pub struct Record {
     pub key: Value,
     /// Null for a tombstone.
     pub value: Value,
+}
+
+/// The bytes of a record. kcat cannot write a header that has a zero byte.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RawRecord {
+    pub partition: i32,
+    pub key: Vec<u8>,
+    pub value: Option<Vec<u8>>,
+    /// The value of the header `__driftless`.
+    pub header: Vec<u8>,
 }
 
 /// Returns the broker that tests share.
@@ -173,6 +187,38 @@ impl Kafka {
         fields
             .map(|of| Record { partition: of[0].parse().unwrap(), key: parsed(of[1]), value: parsed(of[2]) })
             .collect()
+    }
+
+    /// Reads all records of a partition, including those of aborted transactions.
+    pub fn raw_records(&self, topic: &str, partition: i32) -> Vec<RawRecord> {
+        let mut config = ClientConfig::new();
+        config.set("bootstrap.servers", self.address()).set("group.id", "raw").set("enable.auto.commit", "false");
+        config.set("isolation.level", "read_uncommitted").set("enable.partition.eof", "true");
+        let consumer: BaseConsumer = config.set("fetch.wait.max.ms", "10").create().unwrap();
+        let mut list = TopicPartitionList::new();
+        list.add_partition_offset(topic, partition, Offset::Beginning).unwrap();
+        consumer.assign(&list).unwrap();
+        let mut records = Vec::new();
+        loop {
+            let record = match consumer.poll(PATIENCE).unwrap() {
+                Err(KafkaError::PartitionEOF(_)) => return records,
+                record => record.unwrap(),
+            };
+            let header = record.headers().and_then(|headers| headers.get(0).value).unwrap_or_default().to_vec();
+            let (key, value) = (record.key().unwrap().to_vec(), record.payload().map(<[u8]>::to_vec));
+            records.push(RawRecord { partition, key, value, header });
+        }
+    }
+
+    /// Writes records outside of any transaction.
+    pub fn produce(&self, topic: &str, records: &[RawRecord]) {
+        let producer: BaseProducer = ClientConfig::new().set("bootstrap.servers", self.address()).create().unwrap();
+        for RawRecord { partition, key, value, header } in records {
+            let headers = OwnedHeaders::new().insert(Header { key: "__driftless", value: Some(header) });
+            let record = BaseRecord::to(topic).partition(*partition).key(key).headers(headers);
+            producer.send(BaseRecord { payload: value.as_ref(), ..record }).unwrap();
+        }
+        producer.flush(PATIENCE).unwrap();
     }
 
     fn admin<T>(&self, work: impl AsyncFnOnce(&AdminClient<DefaultClientContext>, &AdminOptions) -> T) -> T {

@@ -13,12 +13,12 @@ use serde_json::{Value, json};
 
 use super::{Chain, item};
 
-fn assert_refused(finished: &Finished, code: i32, text: &str) {
+pub(super) fn assert_refused(finished: &Finished, code: i32, text: &str) {
     let said = format!("{}{}", finished.stdout, finished.stderr);
     assert!(finished.code == Some(code) && said.contains(text), "{:?}: {said}", finished.code);
 }
 
-fn gaps(site: &Site) -> u64 {
+pub(super) fn gaps(site: &Site) -> u64 {
     streams(site).iter().map(|stream| stream["gaps"].as_u64().unwrap()).sum()
 }
 

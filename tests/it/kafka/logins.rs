@@ -54,6 +54,8 @@ fn every_login_works_and_a_wrong_one_is_named() {
 fn a_mistake_in_the_keys_of_a_topic_gets_one_sentence() {
     let cases = [
         ("brokers: ['kafka-1'], topic: t", "", "must be a list of addresses"),
+        ("brokers: ['k:1'], topic: t, key: planted-short", "", "must be 32 bytes"),
+        ("brokers: ['k:1'], topic: t, key: ''", "", "must be 32 bytes"),
         ("brokers: ['k:1'], topic: t.driftless", "", "not end in `.driftless`"),
         ("brokers: ['k:1'], topic: t, format: binary", "", "belongs in `dst`"),
         ("brokers: ['k:1'], topic: t, password: planted", "", "needs `sasl_mechanism`"),

@@ -2,6 +2,7 @@
 
 mod failover;
 mod faults;
+mod forged;
 mod logins;
 mod raw;
 
@@ -36,9 +37,14 @@ impl Chain {
     }
 
     fn at(broker: &kafka::Kafka, hint: &str) -> Self {
+        Self::with(broker, hint, "")
+    }
+
+    /// `more` has further keys of the topic, each after a comma.
+    fn with(broker: &kafka::Kafka, hint: &str, more: &str) -> Self {
         let (source, topic) = (PgDb::create(pg::primary(), hint, &items(60)), name(hint));
         let folder = tempfile::tempdir().unwrap();
-        let (sink, side) = (SqliteDb::at(folder.path()), broker.yaml(&topic, ", partitions: 3"));
+        let (sink, side) = (SqliteDb::at(folder.path()), broker.yaml(&topic, &format!(", partitions: 3{more}")));
         let capture = site(&topic, &source.yaml_by(pg::primary().port), &side, "");
         let applier = site("apply", &side, &sink.yaml(), "");
         Self { source, topic, capture, sink, applier, _folder: folder }

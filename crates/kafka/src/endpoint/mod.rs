@@ -30,7 +30,7 @@ use crate::{admin, convert};
 pub(crate) fn source(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
     let slice = settings.slice.ok_or_else(|| Error::bug("cannot read a topic: no partition is chosen"))?;
     let (place, topic) = open(settings, pipeline)?;
-    let index = Arc::new(Index::new(&topic, [slice.index].into_iter(), pipeline.state_dir.clone()));
+    let index = Arc::new(Index::new(&topic, Some(slice.index), pipeline.state_dir.clone()));
     let contents = sink::contents(topic.options.layout, pipeline.sink.backend());
     let partition = Arc::new(Partition { topic: Arc::clone(&topic), index: slice.index, contents });
     let source =
@@ -46,7 +46,7 @@ pub(crate) fn source(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>) -
 
 pub(crate) fn sink(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
     let (place, topic) = open(settings, pipeline)?;
-    let index = Arc::new(Index::new(&topic, 0..topic.options.partitions, pipeline.state_dir.clone()));
+    let index = Arc::new(Index::new(&topic, None, pipeline.state_dir.clone()));
     let catalog = Arc::new(catalog(topic.options.layout, pipeline)?);
     let role = Role::Capture(Arc::clone(&catalog));
     let store = KafkaStore { topic: Arc::clone(&topic), index: Arc::clone(&index), role: role.clone() };
@@ -102,11 +102,12 @@ impl Inspect for TopicSide {
     fn findings(&self) -> Fut<'_, Vec<Finding>> {
         let role = self.role.clone();
         self.topic.run(move |topic| {
-            let Role::Applier(partition) = role else { return topic.read().map(|_| Vec::new()) };
+            let mut found = Vec::from_iter(missing_key(topic));
+            let Role::Applier(partition) = role else { return topic.read().map(|_| found) };
             let state = partition.state()?;
-            let delay = state.delay(jiff::Timestamp::now().as_microsecond());
+            let delay = state.delay(driftless_core::timing::wall_clock());
             let partitions = topic.cluster.describe(&topic.options.topic)?.1.unwrap_or(0);
-            let mut found: Vec<_> = admin::unused_partitions(topic, partitions).into_iter().collect();
+            found.extend(admin::unused_partitions(topic, partitions));
             let incomplete = partition.refuse_incomplete(&state).err();
             found.extend(incomplete.map(|error| Finding::warning(error.to_string(), "")));
             if delay > Duration::from_secs(10) {
@@ -119,6 +120,18 @@ impl Inspect for TopicSide {
             Ok(found)
         })
     }
+}
+
+/// Returns a warning if the topic has no key.
+fn missing_key(topic: &Topic) -> Option<Finding> {
+    let name = &topic.options.topic;
+    let mut what = format!("topic {name} has no `key`, so whoever may write to it can change its replicas");
+    if topic.options.layout == Layout::Cluster {
+        what += ", and whoever may read it gets the cluster's private keys";
+    }
+    let advice = "make a key with `openssl rand -hex 32`, and set it as `key` of a new topic, in the capture and in \
+                  each applier";
+    topic.options.key.is_none().then(|| Finding::warning(what, advice))
 }
 
 impl TopicWriter for Catalog {

@@ -8,11 +8,13 @@ use driftless_core::endpoint::{
     PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
 };
 use driftless_core::error::Result;
+use driftless_core::key;
 use driftless_core::model::{Dataset, Layout, Slice, is_loopback};
 use driftless_core::yaml::{Secret, Section};
 use serde_json::Value;
 
 use crate::client::Connection;
+use crate::crypt::Key;
 use crate::endpoint;
 use crate::format::Format;
 use crate::topic::{Options, Topic};
@@ -47,13 +49,23 @@ pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Ar
         return Err(keys.wrong(key, format!("belongs in {right_side}")));
     }
     let compressions = ["lz4", "zstd", "gzip", "snappy", "none"].map(|name| (name, name));
+    let decode = |text: String| key::decode(&text).ok_or_else(|| keys.wrong("key", format!("must be {}", key::FORM)));
+    let key = keys.text("key")?.map(decode).transpose()?.map(|bytes| Arc::new(Key::new(&bytes)));
+    let format = match (keys.choice("format", &Format::NAMES)?, key.is_some() && dataset.layout() == Layout::Cluster) {
+        (format, false) => format.unwrap_or_default(),
+        (None | Some(Format::Binary), true) => Format::Binary,
+        (Some(_), true) => {
+            return Err(keys.wrong("format", "must be `binary`, because `key` encrypts a cluster's records"));
+        }
+    };
     let options = Options {
         connection: connection(&keys)?,
         topic,
         layout: dataset.layout(),
         partitions: keys.number("partitions", 1, MAX_PARTITIONS)?.map_or(8, |count| count as u16),
         replication_factor: keys.number("replication_factor", 1, 32)?.map(|count| count as i32),
-        format: keys.choice("format", &Format::NAMES)?.unwrap_or_default(),
+        format,
+        key,
         compression: keys.choice("compression", &compressions)?.unwrap_or("lz4"),
         group: keys.text("group")?,
     };

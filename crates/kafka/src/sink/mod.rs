@@ -3,6 +3,7 @@
 //! All captures of a topic have the same `transactional.id`. When a new producer takes this id, Kafka fences the
 //! previous producer: Kafka ends its open transaction, and refuses its later transactions.
 
+mod transactions;
 mod writer;
 
 use std::sync::Arc;
@@ -25,10 +26,11 @@ use tokio::runtime::Handle;
 use crate::admin::{
     Admin, {self},
 };
-use crate::index::Index;
-use crate::sink::writer::{KafkaWriter, Transactions};
+use crate::index::{Index, Rows};
+use crate::sink::transactions::Transactions;
+use crate::sink::writer::KafkaWriter;
 use crate::state::{
-    CaptureState, LogPosition, TableId, TopicOwner, {self},
+    CaptureState, LogPosition, Serial, TableId, TopicOwner, {self},
 };
 use crate::topic::{Metadata, Topic};
 
@@ -115,10 +117,13 @@ impl KafkaSink {
         let admitted = self.admit(claim)?;
         admin.check(admitted.state.as_deref())?;
         let found = admin.create()?;
+        // A survey takes long, so most of it comes before the fence, and the claim is checked again.
+        let survey = self.index.survey(None)?;
+        let admitted = if survey.is_some() { self.admit(claim)? } else { admitted };
         failpoint::reach("kafka-claim-admitted");
-        let transactions = Transactions::begin(&self.topic, found.max_record, self.memory)?;
+        let (mut transactions, metadata) = Transactions::begin(&self.topic, found.max_record, self.memory)?;
         // The previous owner is fenced now, so continue even if it has committed since `admit`.
-        let mut state = self.topic.read()?.state.map(Arc::unwrap_or_clone).unwrap_or_default();
+        let mut state = metadata.state.map(Arc::unwrap_or_clone).unwrap_or_default();
         let before = state.record(&claim.pipeline);
         let previous = admitted.record(&claim.pipeline).map(|record| record.owner);
         if before.as_ref().is_some_and(|now| now.owner != claim.owner && Some(&now.owner) != previous.as_ref()) {
@@ -127,7 +132,9 @@ impl KafkaSink {
         let seen_epoch = before.as_ref().map(|before| before.lanes[0].epoch);
         let admitted = Claim { seen_epoch, seen_commit: None, ..claim.clone() };
         let Takeover { record: manifest, mut lane, .. } = Takeover::of(&admitted, "", before.as_ref(), false)?;
-        if self.renew_lineage(&mut state)? && !lane.checkpoint.is_empty() {
+        let survey = self.index.survey(survey)?;
+        let rows = survey.as_ref().map(|survey| &survey.rows);
+        if self.renew_lineage(&mut state, transactions.epoch(), rows)? && !lane.checkpoint.is_empty() {
             lane.checkpoint.advance(&CheckpointEntry::Replaced.id(), &Position::End);
         }
         state.pipeline = Some(TopicOwner { name: claim.pipeline.to_string(), manifest, lane: lane.clone() });
@@ -135,7 +142,7 @@ impl KafkaSink {
         transactions.write_state(&state)?;
         self.index.note_committed(&state.ends);
         self.wait_until_visible(&claim.pipeline, lane.epoch)?;
-        Ok((lane.clone(), Box::new(KafkaWriter::new(self.clone(), transactions, state, lane))))
+        Ok((lane.clone(), Box::new(KafkaWriter::new(self.clone(), transactions, state, lane, survey)?)))
     }
 
     /// Waits until readers see the claim with this epoch. Otherwise the next session could conclude that another
@@ -153,25 +160,36 @@ impl KafkaSink {
     }
 
     /// Chooses a new [`CaptureState::lineage`] if `state` is new or the topic has lost records. A new lineage makes all
-    /// appliers resync. Returns whether the lineage changed.
-    fn renew_lineage(&self, state: &mut CaptureState) -> Result<bool> {
+    /// appliers resync. Returns whether the lineage changed. `rows` are those of the survey, if any.
+    fn renew_lineage(&self, state: &mut CaptureState, epoch: u64, rows: Option<&Rows>) -> Result<bool> {
         let options = &self.topic.options;
         let offsets =
             (0..options.partitions).map(|partition| self.topic.cluster.offsets(&options.topic, partition.into()));
         let offsets = offsets.collect::<Result<Vec<_>>>()?;
         let new_name = || uuid::Uuid::new_v4().simple().to_string()[..12].to_owned();
+        let end = |index: usize| state.ends.get(index).map(|end| end.serial).unwrap_or_default();
+        let last = |index: usize| rows.map(|rows| rows.last[index].0).unwrap_or_default();
+        // A record beyond the end is a replay from an aborted transaction, or the state itself is a replay.
+        let has_lost = offsets.iter().enumerate().any(|(index, offsets)| {
+            state.has_lost(index, *offsets)
+                || last(index) > end(index)
+                || rows.is_some_and(|rows| !rows.is_whole(state, index))
+        });
+        // Skip a number, so that no applier follows from the old lineage into the new one.
+        let serial = |index| Serial { epoch, sequence: end(index).sequence.max(last(index).sequence) + 1 };
+        let ends =
+            offsets.iter().zip(0..).map(|(&(_, offset), at)| LogPosition { serial: serial(at), offset }).collect();
         if state.identity.is_empty() {
             state.identity = new_name();
             state.contents = contents(self.catalog.layout, self.catalog.backend);
-        } else if offsets.iter().enumerate().any(|(index, offsets)| state.has_lost(index, *offsets)) {
+        } else if has_lost {
             let topic = options.topic.as_str();
             tracing::warn!(topic, "the topic has lost records; driftless writes the missing rows again");
         } else {
             return Ok(false);
         }
-        let sequence = |index: usize| state.ends.get(index).map_or(0, |end| end.sequence);
-        let ends = offsets.iter().zip(0..).map(|(&(_, offset), at)| LogPosition { sequence: sequence(at), offset });
-        state.ends = ends.collect();
+        state.ends = ends;
+        state.digests = rows.and_then(|rows| Some(rows.census.as_ref()?.digests.clone())).unwrap_or_default();
         (state.lineage, state.starts) = (new_name(), offsets.iter().map(|(first, _)| *first).collect());
         Ok(true)
     }
@@ -187,7 +205,7 @@ impl KafkaSink {
         if unclaimed()?.is_none() {
             return Ok(());
         }
-        let transactions = Transactions::begin(&self.topic, 1_000_000, self.memory)?;
+        let (mut transactions, _) = Transactions::begin(&self.topic, 1_000_000, self.memory)?;
         let Some(state) = unclaimed()? else { return Ok(()) };
         transactions.write_state(&CaptureState { pipeline: None, ..Arc::unwrap_or_clone(state) })
     }

@@ -8,159 +8,37 @@
 //! whether that transaction was committed.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::ledger::CommitState;
 use driftless_core::model::{
-    Changes, CheckpointEntry, Commit, LaneRecord, Layout, Micros, Op, Position, Row, Slice, Table, document, shown,
+    Changes, CheckpointEntry, Commit, LaneRecord, Layout, Micros, Op, Position, Row, Slice, Table, shown,
 };
 use driftless_core::sink::Writer;
 use driftless_core::source::Fut;
 use foldhash::HashMap;
 use parking_lot::Mutex;
-use rdkafka::Message as _;
-use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
-use rdkafka::message::{
-    DeliveryResult, OwnedHeaders, {self},
-};
-use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _, ProducerContext};
+use rdkafka::message::{self, OwnedHeaders};
+use rdkafka::producer::BaseRecord;
 
-use crate::client::{
-    Context, {self},
-};
+use crate::census::Census;
+use crate::crypt::Seal;
 use crate::format::{Effect, Encoder, Format, HEADER, Header};
+use crate::index::Survey;
 use crate::sink::KafkaSink;
+use crate::sink::transactions::{GROUP, Transactions};
 use crate::state::{
-    CaptureState, TableId, {self},
+    CaptureState, Serial, TableId, {self},
 };
-use crate::topic::Topic;
-use crate::{admin, convert};
+use crate::{admin, client, convert};
 
-/// LIMIT: how long a transaction may stay open. The deletes for a large table take minutes. Brokers allow 15 minutes.
-const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(600);
-/// Pause between two checks whether Kafka has acknowledged all records.
-const POLL_INTERVAL: Duration = Duration::from_micros(200);
 /// LIMIT: bytes that Kafka adds to a record: lengths, the names of headers, and the head of its batch.
 const OVERHEAD: usize = 256;
-/// LIMIT: how many changes the writer sorts by partition at a time. A group of this size stays in the processor's cache
-/// until it is sent.
-const GROUP: usize = 4096;
-/// LIMIT: records that wait in the client's queue. One thread of the client compresses them all. With a longer queue,
-/// the writer would run ahead, and only compete with that thread for processor time and cache.
-const MAX_QUEUED: usize = 3 * GROUP;
-
 /// LIMIT: heartbeats in the state. A cluster has few auth servers, but every replaced server leaves an entry behind.
 const MAX_HEARTBEATS: usize = 32;
-
-/// Kafka's acknowledgements for the open transaction: the end offset of each partition, and the first error.
-type Answers = Mutex<(HashMap<i32, i64>, Option<KafkaError>)>;
-
-impl ProducerContext for Context<Answers> {
-    type DeliveryOpaque = ();
-
-    fn delivery(&self, answer: &DeliveryResult<'_>, (): ()) {
-        let (ends, failed) = &mut *self.data.lock();
-        match answer {
-            Ok(record) => drop(ends.insert(record.partition(), record.offset() + 1)),
-            Err((error, _)) => drop(failed.get_or_insert_with(|| error.clone())),
-        }
-    }
-}
-
-/// The producer that owns the `transactional.id` of a topic. All methods block.
-pub(crate) struct Transactions {
-    topic: Arc<Topic>,
-    producer: BaseProducer<Context<Answers>>,
-    /// The topic's `max.message.bytes`.
-    max_record: usize,
-}
-
-impl Transactions {
-    /// Fences the previous producer, and waits until its transaction has ended. `memory` is the pipeline's budget.
-    pub(crate) fn begin(topic: &Arc<Topic>, max_record: usize, memory: usize) -> Result<Self> {
-        let options = &topic.options;
-        let properties = [
-            ("transactional.id", format!("driftless.{}", options.topic)),
-            ("transaction.timeout.ms", TRANSACTION_TIMEOUT.as_millis().to_string()),
-            ("message.timeout.ms", topic.timing().limits.request.as_millis().to_string()),
-            ("message.max.bytes", max_record.clamp(1_000, 1_000_000_000).to_string()),
-            ("queue.buffering.max.kbytes", ((memory / 8).max(2 * max_record) >> 10).min(1 << 20).to_string()),
-            ("queue.buffering.max.messages", MAX_QUEUED.to_string()),
-            ("compression.type", options.compression.into()),
-            // Long enough to batch all records of a `GROUP` for one partition. Each transaction waits this long twice.
-            ("linger.ms", "2".into()),
-            // The coordinator asks for a retry while it still ends the previous transaction.
-            ("retry.backoff.ms", "5".into()),
-        ];
-        let properties: Vec<_> = properties.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        let producer = options.connection.client(&properties, Context::new(Answers::default()))?;
-        let begun = Self { topic: Arc::clone(topic), producer, max_record };
-        begun.producer.init_transactions(topic.timing().limits.request).map_err(|error| begun.fault(&error))?;
-        Ok(begun)
-    }
-
-    fn fault(&self, error: &KafkaError) -> Error {
-        self.producer.poll(POLL_INTERVAL);
-        self.producer.context().fault(&self.topic.attempt("write to"), error)
-    }
-
-    /// Writes `state` in a transaction of its own.
-    pub(crate) fn write_state(&self, state: &CaptureState) -> Result<()> {
-        self.producer.begin_transaction().map_err(|error| self.fault(&error))?;
-        self.commit(state)
-    }
-
-    fn send(&self, mut record: BaseRecord<'_, [u8], [u8]>) -> Result<()> {
-        loop {
-            match self.producer.send(record) {
-                Ok(()) => return Ok(()),
-                // The queue gets room when Kafka answers, or when its records time out.
-                Err((KafkaError::MessageProduction(Code::QueueFull), again)) => record = again,
-                Err((error, _)) => {
-                    // Unlock before `fault` polls the producer: the delivery callback takes the same lock.
-                    let first = self.producer.context().data.lock().1.take();
-                    return Err(self.fault(&first.unwrap_or(error)));
-                }
-            }
-            self.take_answers();
-        }
-    }
-
-    /// Processes Kafka's answers for one batch of records, or sleeps if none has arrived. Does not wait in the client's
-    /// `poll`, because `poll` spins during waits of less than a millisecond. The spinning would take a core from the
-    /// sending threads.
-    fn take_answers(&self) {
-        let unanswered = self.producer.in_flight_count();
-        self.producer.poll(Duration::ZERO);
-        if self.producer.in_flight_count() == unanswered {
-            std::thread::sleep(POLL_INTERVAL);
-        }
-    }
-
-    fn send_to_state_topic(&self, key: &str, value: &[u8]) -> Result<()> {
-        self.send(BaseRecord::to(&self.topic.state_topic()).partition(0).key(key.as_bytes()).payload(value))
-    }
-
-    /// Waits until Kafka has accepted all records. Returns the offset after the last one in each partition. The
-    /// client's own `flush` would always take 100 ms.
-    fn flush(&self) -> Result<HashMap<i32, i64>> {
-        while self.producer.in_flight_count() > 0 {
-            self.take_answers();
-        }
-        let (ends, failed) = std::mem::take(&mut *self.producer.context().data.lock());
-        failed.map_or(Ok(ends), |error| Err(self.fault(&error)))
-    }
-
-    /// Adds `state` to the open transaction, and commits it.
-    fn commit(&self, state: &CaptureState) -> Result<()> {
-        self.send_to_state_topic(state::STATE, document::encode(state).as_bytes())?;
-        self.flush()?;
-        self.producer.commit_transaction(self.topic.timing().limits.request).map_err(|error| self.fault(&error))
-    }
-}
 
 /// The id and the encoder of a table.
 type TableEncoder = (TableId, Arc<Encoder>);
@@ -171,6 +49,10 @@ struct TopicLane {
     transactions: Transactions,
     state: CaptureState,
     record: LaneRecord,
+    seal: Seal,
+    census: Option<Census>,
+    /// Where each partition ends if no other program has written since the survey. Empty without a survey.
+    expected: HashMap<i32, i64>,
     /// The encoder of each table that this lane has written, by the table's name.
     encoders: HashMap<String, (Arc<Table>, TableEncoder)>,
     /// The tables that the open transaction adds to the state topic.
@@ -194,8 +76,7 @@ impl TopicLane {
         self.write(commit).map_err(|error| {
             if error.fault() == Fault::Rejected {
                 // End the transaction now. While it is open, consumers wait for it.
-                drop(self.transactions.flush());
-                drop(self.transactions.producer.abort_transaction(self.sink.topic.timing().limits.request));
+                self.transactions.abort();
             }
             self.restart = Some(error.to_string());
             // Kafka also fences a producer whose transaction has timed out. The next session finds out whether another
@@ -209,29 +90,55 @@ impl TopicLane {
         self.record.checkpoint.retain(|partition| !commit.forget.contains(partition));
         self.record.checkpoint.merge(&commit.upto);
         self.note_tables()?;
-        self.transactions.producer.begin_transaction().map_err(|error| self.transactions.fault(&error))?;
+        self.transactions.open()?;
         self.write_changes(&commit.changes)?;
+        self.state.advance(commit.number, &self.record.checkpoint);
+        self.finish()?;
+        self.record.number = commit.number;
+        Ok(())
+    }
+
+    /// Continues the census of `survey`, and writes each covered row again before compaction removes it.
+    fn uncover(&mut self, Survey { mut rows, ends }: Survey) -> Result<()> {
+        (self.census, self.expected) = (rows.census.take(), ends.into_iter().collect());
+        let (now, mut metadata) = (driftless_core::timing::wall_clock(), self.sink.topic.cached());
+        self.transactions.open()?;
+        while let Some((id, key)) = self.census.as_ref().map_or(Ok(None), Census::take_covered)? {
+            let table = self.sink.topic.table(&mut metadata, id)?;
+            let (op, (id, table, body)) = match rows.get(&table.name, &key)? {
+                Some(row) => (Op::Put, row),
+                None => (Op::Delete, (id, table, Vec::new())),
+            };
+            let row = Row { op, fresh: false, table: &table, key: &key, body: &body, from: None, at: 0 };
+            self.write_to(self.partition(row), &(id, self.new_encoder(&table)?), row, now)?;
+        }
+        self.finish()
+    }
+
+    /// Adds the state to the open transaction, and commits it.
+    fn finish(&mut self) -> Result<()> {
         for (partition, offset) in self.transactions.flush()? {
+            // The marker that ends the transaction takes an offset, too.
+            self.expected.entry(partition).and_modify(|end| *end += 1);
             if let Some(end) = self.state.ends.get_mut(partition as usize) {
                 end.offset = offset;
             }
         }
         for (id, table) in std::mem::take(&mut self.new_tables) {
             let key = format!("{}{id}", state::TABLE);
-            self.transactions.send_to_state_topic(&key, state::encode_table(&table).as_bytes())?;
+            self.transactions.send_to_state_topic(&key, state::encode_table(&table))?;
         }
         if let Some((lag, complete)) = *self.sink.catalog.progress.lock() {
             (self.state.lag_ms, self.state.complete) = (lag.as_millis() as u64, Some(complete));
         }
-        self.state.advance(commit.number, &self.record.checkpoint);
+        self.state.digests = self.census.as_ref().map(|census| census.digests.clone()).unwrap_or_default();
         self.transactions.commit(&self.state)?;
-        self.record.number = commit.number;
         self.sink.index.note_committed(&self.state.ends);
         Ok(())
     }
 
-    /// Fails if the topic has lost records; the next claim then repairs the topic. Warns if the topic has new
-    /// partitions.
+    /// Fails if the topic has lost records, or has got some from another program; the next claim then repairs the
+    /// topic. Warns if the topic has new partitions.
     fn inspect(&mut self) -> Result<()> {
         if self.inspected.is_some_and(|(last, _)| last.elapsed() < self.sink.topic.timing().periods.topic) {
             return Ok(());
@@ -241,11 +148,18 @@ impl TopicLane {
         let lost = || Error::transient("the topic has lost records").during(topic.attempt("write to"));
         let partitions = topic.cluster.describe(&topic.options.topic)?.1.ok_or_else(lost)?;
         for (index, start) in self.state.starts.iter().enumerate() {
-            // Do not compare the end: the brokers may not show the last transaction yet.
-            if topic.cluster.offsets(&topic.options.topic, index as i32)?.0 > *start {
+            // An earlier end is no loss: the brokers may not show the last transaction yet.
+            let (first, end) = topic.cluster.offsets(&topic.options.topic, index as i32)?;
+            if first > *start {
                 return Err(lost());
             }
+            // Not in the first commit, or a program that writes all the time would prevent every commit.
+            if self.inspected.is_some() && self.expected.get(&(index as i32)).is_some_and(|expected| end > *expected) {
+                let what = "another program has written to it; driftless checks its rows, and continues";
+                return Err(Error::transient(what).during(topic.attempt("write to")));
+            }
         }
+        self.new_tables.extend(topic.read()?.covered);
         let before = self.inspected.replace((Instant::now(), partitions));
         let has_changed = before.is_none_or(|(_, had)| had != partitions);
         if let Some(grown) = admin::unused_partitions(topic, partitions).filter(|_| has_changed) {
@@ -268,7 +182,7 @@ impl TopicLane {
     }
 
     fn write_changes(&mut self, changes: &Changes) -> Result<()> {
-        let (now, index) = (jiff::Timestamp::now().as_microsecond(), Arc::clone(&self.sink.index));
+        let (now, index) = (driftless_core::timing::wall_clock(), Arc::clone(&self.sink.index));
         if changes.iter().all(|row| matches!(row.op, Op::Put | Op::Delete)) {
             return self.write_by_partition(changes, now);
         }
@@ -335,19 +249,23 @@ impl TopicLane {
         if let Some((_, encoder)) = self.encoders.get(&table.name).filter(|(cached, _)| Arc::ptr_eq(cached, table)) {
             return Ok(encoder.clone());
         }
-        let (catalog, topic) = (Arc::clone(&self.sink.catalog), Arc::clone(&self.sink.topic));
-        let (id, is_item) = (catalog.id(table)?, catalog.layout == Layout::Cluster);
-        if !is_item && self.state.tables.get(&table.name) != Some(&id) {
+        let id = self.sink.catalog.id(table)?;
+        if self.sink.catalog.layout == Layout::Raw && self.state.tables.get(&table.name) != Some(&id) {
             self.new_tables.push((id, Arc::clone(table)));
             if self.state.tables.insert(table.name.clone(), id).is_some() {
                 self.resync(&format!("its rows of table {} have outdated columns", table.name));
             }
         }
-        let (columns, names) = (Arc::clone(&catalog.columns), (catalog.backend.0, topic.options.topic.as_str()));
-        let described = columns.describe(table)?;
-        let encoder = Arc::new(Encoder::new(topic.options.format, columns, &described, is_item, names));
+        let encoder = self.new_encoder(table)?;
         self.encoders.insert(table.name.clone(), (Arc::clone(table), (id, Arc::clone(&encoder))));
         Ok((id, encoder))
+    }
+
+    fn new_encoder(&self, table: &Arc<Table>) -> Result<Arc<Encoder>> {
+        let (catalog, options) = (&self.sink.catalog, &self.sink.topic.options);
+        let (columns, names) = (Arc::clone(&catalog.columns), (catalog.backend.0, options.topic.as_str()));
+        let described = columns.describe(table)?;
+        Ok(Arc::new(Encoder::new(options.format, columns, &described, catalog.layout == Layout::Cluster, names)))
     }
 
     /// Sends the records for a put or a delete.
@@ -360,7 +278,8 @@ impl TopicLane {
     fn write_to(&mut self, partition: u16, (table, encoder): &TableEncoder, row: Row<'_>, now: Micros) -> Result<()> {
         let (table, [key, value, _]) = (*table, &mut self.buffers);
         let effect = encoder.encode(row, now, key, value)?;
-        let header = Header { sequence: 0, table, at: row.at, fresh: row.fresh, key: row.key, effect };
+        self.seal.hide(key);
+        let header = Header { digest: 0, table, at: row.at, fresh: row.fresh, key: row.key, effect };
         let is_binary = self.sink.topic.options.format == Format::Binary;
         self.send(partition, row, header, row.op == Op::Put || !is_binary)?;
         if row.op == Op::Delete && !is_binary {
@@ -376,9 +295,13 @@ impl TopicLane {
     fn send(&mut self, partition: u16, row: Row<'_>, header: Header<'_>, has_value: bool) -> Result<()> {
         let options = &self.sink.topic.options;
         let end = &mut self.state.ends[usize::from(partition)];
-        end.sequence += 1;
+        end.serial = Serial { epoch: self.transactions.epoch(), sequence: end.serial.sequence + 1 };
+        self.expected.entry(partition.into()).and_modify(|end| *end += 1);
         let [key, value, encoded] = &mut self.buffers;
-        Header { sequence: end.sequence, ..header }.encode(encoded)?;
+        let (at, value) = ((partition.into(), &key[..]), if has_value { &mut value[..] } else { &mut [] });
+        let digest = self.census.as_mut().map_or(Ok(0), |census| census.accept(at, end.serial, &header))?;
+        Header { digest, ..header }.encode(encoded)?;
+        self.seal.close(end.serial, at, encoded, value)?;
         let (size, limit) = (key.len() + value.len() + encoded.len() + OVERHEAD, self.transactions.max_record);
         if size > limit {
             return Err(Error::rejected(format!(
@@ -421,10 +344,33 @@ fn rows_of(changes: &Changes) -> impl Iterator<Item = Row<'_>> {
 pub(crate) struct KafkaWriter(Arc<Mutex<TopicLane>>);
 
 impl KafkaWriter {
-    pub(crate) fn new(sink: KafkaSink, transactions: Transactions, state: CaptureState, record: LaneRecord) -> Self {
-        let (encoders, new_tables, buffers, inspected, restart) = Default::default();
-        let lane = TopicLane { sink, transactions, state, record, encoders, new_tables, buffers, inspected, restart };
-        Self(Arc::new(Mutex::new(lane)))
+    pub(crate) fn new(
+        sink: KafkaSink,
+        transactions: Transactions,
+        state: CaptureState,
+        record: LaneRecord,
+        survey: Option<Survey>,
+    ) -> Result<Self> {
+        let (census, expected, encoders, new_tables, buffers, inspected, restart) = Default::default();
+        let seal = sink.topic.seal(&state);
+        let mut lane = TopicLane {
+            sink,
+            transactions,
+            state,
+            record,
+            seal,
+            census,
+            expected,
+            encoders,
+            new_tables,
+            buffers,
+            inspected,
+            restart,
+        };
+        if let Some(survey) = survey {
+            lane.uncover(survey).inspect_err(|_| lane.transactions.abort())?;
+        }
+        Ok(Self(Arc::new(Mutex::new(lane))))
     }
 }
 

@@ -11,18 +11,21 @@ use std::time::{Duration, Instant};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Layout, PipelineId, PipelineRecord, Table};
 use driftless_core::source::Fut;
+use driftless_core::telemetry::names;
 use driftless_core::timing::Timing;
 use parking_lot::Mutex;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
+use rdkafka::message::BorrowedMessage;
 use rdkafka::{Message as _, Offset, TopicPartitionList};
 
 use crate::client::{
     Connection, Context, {self},
 };
+use crate::crypt::{Key, Seal};
 use crate::format::Format;
 use crate::state::{
-    CaptureState, TableId, {self},
+    CaptureState, Serial, TableId, {self},
 };
 use crate::topic::group::Group;
 use crate::topic::reader::PartitionReader;
@@ -41,6 +44,7 @@ pub(crate) struct Options {
     /// Replicas of a new topic. If `None`: three, or the number of brokers if that is smaller.
     pub(crate) replication_factor: Option<i32>,
     pub(crate) format: Format,
+    pub(crate) key: Option<Arc<Key>>,
     pub(crate) compression: &'static str,
     /// The consumer group. If `None`, its name is made from the topic, the pipeline and its destination.
     pub(crate) group: Option<String>,
@@ -121,6 +125,10 @@ pub(crate) struct Metadata {
     pub(crate) state: Option<Arc<CaptureState>>,
     /// All raw tables that records of the topic may belong to.
     pub(crate) tables: Arc<HashMap<TableId, Arc<Table>>>,
+    /// The tables whose record compaction will remove, because a rejected record has the same key.
+    pub(crate) covered: HashMap<TableId, Arc<Table>>,
+    /// The serial of the last record that was accepted.
+    pub(crate) serial: Serial,
 }
 
 impl Metadata {
@@ -147,6 +155,8 @@ pub(crate) struct Topic {
     pub(crate) group: Mutex<Option<Arc<Group>>>,
     reading: Mutex<StateReader>,
     cached: Mutex<Metadata>,
+    /// By topic and partition: the offset after the last rejected record, and the number of such records.
+    rejected: Mutex<HashMap<(String, i32), (i64, u64)>>,
 }
 
 impl std::fmt::Debug for Topic {
@@ -164,7 +174,8 @@ impl Topic {
     /// Creates the handle of a topic. Connects to nothing.
     pub(crate) fn new(options: Options) -> Self {
         let cluster = Arc::new(Cluster { connection: options.connection.clone(), probe: OnceLock::new() });
-        Self { options, cluster, group: Mutex::default(), reading: Mutex::default(), cached: Mutex::default() }
+        let (group, reading, cached, rejected) = Default::default();
+        Self { options, cluster, group, reading, cached, rejected }
     }
 
     /// Creates the metadata client without connecting. `pipeline` becomes part of the consumer group's default name.
@@ -178,6 +189,7 @@ impl Topic {
             // Do not set `group.id` for this client: it would look for the group's coordinator at once.
             let probe = connection.client(&[("isolation.level", "read_committed")], Context::new(()))?;
             self.cluster.probe.get_or_init(|| (group, probe));
+            self.count_rejected(0);
         }
         Ok(())
     }
@@ -185,6 +197,37 @@ impl Topic {
     /// Returns the name of the topic that holds the capture's state.
     pub(crate) fn state_topic(&self) -> String {
         format!("{}.driftless", self.options.topic)
+    }
+
+    /// Returns the seal of the changes.
+    pub(crate) fn seal(&self, state: &CaptureState) -> Seal {
+        let Options { key, layout, topic, .. } = &self.options;
+        Seal::new(key.clone(), *layout == Layout::Cluster, topic, &state.identity)
+    }
+
+    /// Returns the seal of the state topic's records.
+    pub(crate) fn state_seal(&self) -> Seal {
+        Seal::new(self.options.key.clone(), true, &self.state_topic(), "")
+    }
+
+    fn count_rejected(&self, count: u64) {
+        metrics::counter!(names::REJECTED, "topic" => self.options.topic.clone()).increment(count);
+    }
+
+    /// Counts a record that a reader skips, unless another reader has got that far. Logs fewer and fewer of them.
+    pub(crate) fn reject(&self, record: &BorrowedMessage<'_>) {
+        let (topic, partition, offset) = (record.topic(), record.partition(), record.offset());
+        let mut rejected = self.rejected.lock();
+        let (next, count) = rejected.entry((topic.to_owned(), partition)).or_default();
+        if offset >= *next {
+            (*next, *count) = (offset + 1, *count + 1);
+            self.count_rejected(1);
+            if count.is_power_of_two() {
+                let what = "skipping records of another program, which are forged, malformed or replayed; revoke its \
+                            permission to write to the topic";
+                tracing::warn!(topic, partition, offset, count = *count, "{what}");
+            }
+        }
     }
 
     /// Describes an operation on this topic for an error message, see [`Cluster::attempt`].
@@ -245,20 +288,41 @@ impl Topic {
             return Err(Error::transient("the topic has lost records").during(self.cluster.attempt("read", &name)));
         }
         // Decode only the last state: there may be thousands that compaction has not removed yet.
-        let mut newest = Vec::new();
+        let (mut newest, mut seal, mut plain, mut has_rejected) = (Vec::new(), self.state_seal(), Vec::new(), false);
         reader.read_to(&[(0, end)], |record| {
             let key = std::str::from_utf8(record.key().unwrap_or_default()).unwrap_or_default();
-            let value = record.payload().unwrap_or_default();
+            let table = key.strip_prefix(state::TABLE).and_then(|id| id.parse().ok());
+            let opened = reader::open(&mut seal, record, &mut plain).filter(|opened| opened.serial > metadata.serial);
+            let Some(opened) = opened else {
+                has_rejected |= key == state::STATE;
+                metadata.covered.extend(table.and_then(|id| Some((id, Arc::clone(metadata.tables.get(&id)?)))));
+                // Until a record has opened, the likely cause is a wrong key, and not another program.
+                if metadata.serial != Serial::default() {
+                    self.reject(record);
+                }
+                return Ok(());
+            };
+            metadata.serial = opened.serial;
             if key == state::STATE {
-                value.clone_into(&mut newest);
-            } else if let Some(id) = key.strip_prefix(state::TABLE).and_then(|id| id.parse().ok()) {
-                Arc::make_mut(&mut metadata.tables).insert(id, state::decode_table(value)?);
+                opened.value.clone_into(&mut newest);
+            } else if let Some(id) = table {
+                metadata.covered.remove(&id);
+                Arc::make_mut(&mut metadata.tables).insert(id, state::decode_table(opened.value)?);
             }
             Ok(())
         })?;
         if !newest.is_empty() {
             let state = CaptureState::decode(&newest).map_err(|error| error.during(self.attempt("open")))?;
             metadata.state = Some(Arc::new(state));
+        }
+        if has_rejected && metadata.state.is_none() {
+            let how = if self.options.key.is_some() { "with this `key`" } else { "without a `key`" };
+            return Err(Error::refused(format!(
+                "cannot {}: its capture's state cannot be read {how}; use the `key`, if any, and the version of \
+                 driftless with which the capture began; if both are right, another program has overwritten the state: \
+                 capture into a new topic",
+                self.attempt("open")
+            )));
         }
         Ok(())
     }

@@ -21,7 +21,8 @@ use rdkafka::{Message as _, Offset, TopicPartitionList};
 use crate::client::{
     Context, {self},
 };
-use crate::format::{C_HEADER, Header};
+use crate::crypt::{Address, Opened, Seal};
+use crate::format::C_HEADER;
 use crate::topic::Cluster;
 
 /// How long one step of [`PartitionReader::read_to`] waits for a record.
@@ -178,9 +179,13 @@ impl PartitionReader {
     }
 }
 
-/// Returns driftless' header of `record`; `None` if another program has written the record.
+pub(crate) fn address<'r>(record: &'r BorrowedMessage<'_>) -> Address<'r> {
+    (record.partition(), record.key().unwrap_or_default())
+}
+
+/// Returns the contents of `record`; `None` unless it has a valid seal. Decrypts into `plain`.
 #[allow(unsafe_code)] // The safe functions of rdkafka panic if the name of a header is not UTF-8.
-pub(crate) fn header<'r>(record: &'r BorrowedMessage<'_>) -> Result<Option<Header<'r>>> {
+pub(crate) fn open<'r>(seal: &mut Seal, record: &'r BorrowedMessage<'_>, plain: &'r mut Vec<u8>) -> Option<Opened<'r>> {
     let (mut headers, mut value, mut size) = (ptr::null_mut(), ptr::null(), 0);
     // SAFETY: each call fills its results if it succeeds. The record owns the value, and nothing changes its headers.
     let found = unsafe {
@@ -189,5 +194,5 @@ pub(crate) fn header<'r>(record: &'r BorrowedMessage<'_>) -> Result<Option<Heade
             && !value.is_null())
         .then(|| std::slice::from_raw_parts(value.cast(), size))
     };
-    found.map(Header::decode).transpose()
+    seal.open(address(record), found?, record.payload().unwrap_or_default(), plain)
 }
