@@ -47,7 +47,7 @@ fn a_configuration_error_is_one_sentence_with_exit_code_2() {
         (format!("src: {{type: postgresql, conn_string: '{url}'}}\n"), "line 1: `dst` is missing"),
         (format!("src: {{type: postgresql, conn: '{url}'}}\n"), "line 1: `conn_string` is missing in `src`"),
         (
-            format!("src: {{type: postgresql, conn_string: '{url}', colour: red}}\n"),
+            format!("src: {{type: postgresql, colour: red, conn_string: '{url}'}}\n"),
             "line 1: unknown key `colour` in `src`",
         ),
         (

@@ -179,6 +179,14 @@ pub fn endpoint(found: &SdkConfig, account: &Account, named: Option<&String>, se
     let key = key.map_err(|_| Error::bug("cannot look for an endpoint: the key for the lookup is incomplete"))?;
     let own = found.service_config().and_then(|places| places.load_config(key));
     let Some(url) = own.or_else(|| found.endpoint_url().map(str::to_owned)) else { return Ok(None) };
+    // Parsers disagree about the host of such a URL, and errors name the host.
+    if url.contains('@') {
+        return Err(Error::config(format!(
+            "cannot reach {}: the endpoint for {service} has a user or a password; remove them from AWS_ENDPOINT_URL \
+             in the environment, or from `endpoint_url` in the profile",
+            account.resource
+        )));
+    }
     if !account.insecure && is_cleartext(&url) {
         return Err(Error::config(format!(
             "cannot reach {}: the endpoint for {service} is a remote `http://` address, which sends secrets \
@@ -198,8 +206,7 @@ fn is_cleartext(url: &str) -> bool {
 /// Splits a URL into its scheme and its host with port.
 pub fn parts(url: &str) -> Option<(&str, &str)> {
     let (scheme, rest) = url.split_once("://")?;
-    let address = rest.split(['/', '?', '#']).next().and_then(|authority| authority.rsplit('@').next());
-    Some((scheme, address.unwrap_or_default()))
+    Some((scheme, rest.split(['/', '?', '#']).next()?))
 }
 
 /// Returns the AWS partition (group of regions) of `region`, for use in an ARN: `aws-cn` for `cn-north-1`.
@@ -252,6 +259,7 @@ mod tests {
             ("http://10.0.0.1:8000", true),
             ("HTTP://example.com/localhost", true),
             ("http://localhost:80@example.com", true),
+            ("http://example.com\\@localhost", true),
             ("http://localhost:8000/", false),
             ("http://[::1]:8000", false),
             ("https://example.com", false),

@@ -20,10 +20,21 @@ impl LastAddress {
     pub(crate) fn name(&self) -> Option<String> {
         let url = self.0.lock().clone()?;
         Some(match proxy(&url, &Matcher::from_env()) {
+            Some(_) if has_split_password() => format!(
+                "{url} through a proxy that an environment variable sets; percent-encode the password in that variable"
+            ),
             Some(proxy) => format!("{url} through the proxy {proxy}, which an environment variable sets"),
             None => url,
         })
     }
+}
+
+/// Whether the password of a proxy has a character that ends a URL's host. Then a piece of it is taken for the host.
+fn has_split_password() -> bool {
+    std::env::vars_os().filter(|(name, _)| name.to_string_lossy().to_lowercase().ends_with("_proxy")).any(|(_, url)| {
+        let url = url.to_string_lossy().replacen("://", "", 1);
+        url.rsplit_once('@').is_some_and(|(login, _)| login.contains(['/', '?', '#']))
+    })
 }
 
 /// Returns host and port of the proxy that the client uses for `url`; never its user and password.

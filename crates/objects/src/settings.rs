@@ -124,7 +124,7 @@ impl Settings {
             Self::parse(&keys.required("uri", EXPECTED)?, layout).map_err(|why| keys.wrong("uri", why))?;
         settings.timing = keys.context.timing;
         let options = Uri::split(&settings.uri).map_or("", |uri| uri.options);
-        let names = options.split(['&', '#']).map(|pair| tree::shown(pair.split('=').next().unwrap_or_default()));
+        let names = options.split(['&', '#']).filter_map(|pair| Some(tree::shown(pair.split_once('=')?.0)));
         for name in names.filter(|name| !name.is_empty() && !OPTIONS.contains(name)) {
             keys.context.note(keys.line_of("uri"), format!("driftless ignores the option `{name}` in `uri`"));
         }
@@ -146,7 +146,9 @@ impl Settings {
     /// The phrase never quotes the URI.
     pub fn parse(uri: &str, layout: Layout) -> Result<Self, String> {
         let parts = Uri::split(uri).ok_or_else(|| format!("must be {EXPECTED}"))?;
-        if parts.scheme != "file" && !is_host(parts.host) {
+        // The start of a password can look like a port.
+        let has_password = parts.host.contains(':') && uri.contains('@');
+        if parts.scheme != "file" && (has_password || !is_host(parts.host)) {
             return Err("must name a bucket or a host after `://`, without a user or a password".to_owned());
         }
         let (location, prefix) = match parts.scheme {

@@ -62,6 +62,7 @@ struct Entry<'a> {
     key: &'a Key,
     node: &'a Node,
     used: Cell<bool>,
+    is_secret: Cell<bool>,
 }
 
 impl<'a> Section<'a> {
@@ -69,9 +70,10 @@ impl<'a> Section<'a> {
     pub fn new(context: &'a Context<'a>, name: &str, node: &'a Node) -> Result<Self> {
         let location = if name.is_empty() { String::new() } else { format!(" in `{name}`") };
         let entries = match &node.value {
-            Value::Map(entries) => {
-                entries.iter().map(|(key, node)| Entry { key, node, used: Cell::new(false) }).collect()
-            }
+            Value::Map(entries) => entries
+                .iter()
+                .map(|(key, node)| Entry { key, node, used: Cell::new(false), is_secret: Cell::new(false) })
+                .collect(),
             Value::Null => Vec::new(),
             other if name.is_empty() => {
                 let what = format!("expected keys such as `src:` and `dst:`, found {}", other.name());
@@ -160,6 +162,7 @@ impl<'a> Section<'a> {
 
     /// Reads a secret: a text that must never be printed, such as a password.
     pub fn secret(&self, key: &'static str) -> Result<Option<Secret>> {
+        self.entries.iter().filter(|entry| entry.key.name == key).for_each(|entry| entry.is_secret.set(true));
         let template = match self.node(key).map(|node| &node.value) {
             Some(Value::Text(text)) if text.contains("${file:") => Some(text.clone()),
             _ => None,
@@ -169,7 +172,11 @@ impl<'a> Section<'a> {
 
     /// Reads a text. Fails if the key is missing or the text is empty.
     pub fn required(&self, key: &'static str, meaning: &str) -> Result<String> {
-        self.required_secret(key, meaning).map(|text| text.reveal().to_owned())
+        match self.text(key)? {
+            Some(text) if !text.is_empty() => Ok(text),
+            Some(_) => Err(self.wrong(key, format!("is empty; it must be {meaning}"))),
+            None => Err(self.missing(key, meaning)),
+        }
     }
 
     /// Reads a secret, like [`Self::secret`]. Fails if the key is missing or the text is empty.
@@ -331,6 +338,21 @@ impl<'a> Section<'a> {
         known.sort_unstable();
         known.dedup();
         let name = shown(&entry.key.name);
+        // In `{ password: ab,cd }`, YAML reads the rest of the password as a key.
+        let mut before =
+            self.entries.iter().take_while(|one| one.used.get()).filter(|one| one.node.line == entry.key.line);
+        let last = before.clone().last().filter(|_| !known.contains(&name));
+        if let Some(last) = last
+            && (matches!(entry.node.value, Value::Null) || before.any(|one| one.is_secret.get()))
+        {
+            let what = format!(
+                "unknown key after `{}`{}; put a value with a comma in quotes; known keys are {}",
+                last.key.name,
+                self.location,
+                known.join(", ")
+            );
+            return Err(self.context.error(entry.key.line, what));
+        }
         if name != entry.key.name {
             return Err(self.context.error(entry.key.line, format!("`{name}`{} {MISSING_SPACE}", self.location)));
         }

@@ -104,14 +104,15 @@ pub fn parse(file: &str, text: &str) -> Result<Node> {
     };
     serde_saphyr::from_str_with_options::<Spanned<Value>>(text, options).map(Node::from).map_err(|error| {
         let line = error.location().map_or(1, |location| location.line());
-        Error::config(format!("cannot read {file} line {line}: {}", sentence(&error)))
+        Error::config(format!("cannot read {file} line {line}: {}", sentence(&error, text)))
     })
 }
 
 /// Describes a parser error in one sentence. Avoids the parser's own message where that could reveal a value.
-fn sentence(error: &YamlError) -> String {
+fn sentence(error: &YamlError, text: &str) -> String {
     match error {
-        YamlError::DuplicateMappingKey { key: Some(key), .. } => {
+        // A key without a colon may be a piece of a password with commas.
+        YamlError::DuplicateMappingKey { key: Some(key), .. } if text.contains(&format!("{}:", shown(key))) => {
             format!("the key `{}` is set twice; remove one of the two", shown(key))
         }
         YamlError::DuplicateMappingKey { .. } => "a key is set twice; remove one of the two".into(),
@@ -119,10 +120,13 @@ fn sentence(error: &YamlError) -> String {
             "a second YAML document begins; keep only one, and write several pipelines as a list under `pipelines`"
                 .into()
         }
+        YamlError::ExternalMessage { msg, .. } if msg.starts_with("unexpected character") => {
+            "not valid YAML: unexpected character; put the value in quotes".into()
+        }
         YamlError::ExternalMessage { msg, .. } => format!("not valid YAML: {msg}"),
         YamlError::InvalidUtf8Input => "not valid YAML: the file is not UTF-8".into(),
         YamlError::NullIntoString { .. } => "not valid YAML: a key is empty".into(),
-        YamlError::WithSnippet { error, .. } => sentence(error),
+        YamlError::WithSnippet { error, .. } => sentence(error, text),
         _ => "not valid YAML".into(),
     }
 }

@@ -2,12 +2,14 @@
 //!
 //! It follows libpq: a URL (`postgresql://user:password@host:port,[v6]:port/database?key=value`) or `key = 'value'`
 //! pairs. Invariant: no error repeats any part of the string except the name of a key. `conninfo` knows what each key
-//! means.
+//! means. Messages name hosts, users and databases, so a string is refused if a password may have slipped into those.
 
 use std::collections::BTreeMap;
 
 use driftless_core::error::{Error, Result};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
+use crate::conn::keys::{Rule, rule};
 
 /// LIMIT: bytes in a connection string, far more than any real one has. A longer string probably comes from a
 /// `${file:…}` reference to the wrong file.
@@ -21,13 +23,40 @@ pub fn read(text: &str) -> Result<Pairs> {
     if text.len() > LENGTH_MAX {
         return Err(wrong("it is longer than 64 KiB"));
     }
-    match ["postgresql://", "postgres://"].iter().find_map(|scheme| text.strip_prefix(scheme)) {
+    let pairs = match ["postgresql://", "postgres://"].iter().find_map(|scheme| text.strip_prefix(scheme)) {
         Some(rest) => read_url(rest),
         None if text.trim_start().contains("://") && !text.contains('=') => {
             Err(wrong("a URL must start with postgresql:// or postgres://"))
         }
         None => read_words(text),
+    }?;
+    match pairs.iter().find(|(key, value)| hides_password(key, value)) {
+        Some((key, _)) => Err(wrong(&format!(
+            "the value of `{}` seems to contain a password or a URL; separate keys with spaces (in a URL with `?` and \
+             `&`), and write an empty value as ''",
+            shown(key)
+        ))),
+        None => Ok(pairs),
     }
+}
+
+/// Whether a value that messages may show has swallowed a password, as in `host=h;password=p` or `user= password=p`.
+fn hides_password(key: &str, value: &str) -> bool {
+    let has_login = key == "host" && !value.starts_with(['/', '@']) && value.contains('@');
+    let has_mark = ["password=", "pwd=", "://"].iter().any(|mark| value.to_ascii_lowercase().contains(mark));
+    has_login || (has_mark && key != "options" && !key.ends_with("password"))
+}
+
+/// Fails if an unknown key follows a password. It may be the rest of that password, so the error does not name it.
+fn refuse_split_password(pairs: &[(String, String)]) -> Result<()> {
+    let mut after = pairs.iter().skip_while(|(key, _)| !key.ends_with("password")).skip(1);
+    if after.any(|(key, _)| matches!(rule(key), Rule::Unknown)) {
+        return Err(wrong(
+            "a key `(not shown)` after the password is unknown; correct it, or put a password with spaces into single \
+             quotes; in a URL, write `&` as %26",
+        ));
+    }
+    Ok(())
 }
 
 /// Returns the connection string as `key='value'` pairs, with the word PASSWORD in place of each password. Returns an
@@ -64,8 +93,8 @@ pub(super) fn encode(text: &str) -> String {
 }
 
 /// Advice for a user name or a password that contains a character with a meaning in URLs.
-const ENCODE: &str = "a user name or a password in the URL holds a special character: write `/` as %2F, `?` as %3F, \
-                      `#` as %23, `@` as %40 and `%` as %25";
+const ENCODE: &str = "a user name, a password or a database in the URL holds a special character: write `/` as %2F, \
+                      `?` as %3F, `#` as %23, `@` as %40 and `%` as %25";
 
 pub(super) fn wrong(why: &str) -> Error {
     Error::config(format!("cannot read the PostgreSQL connection string: {why}"))
@@ -87,12 +116,13 @@ fn read_url(rest: &str) -> Result<Pairs> {
     let (user, password) = user.split_once(':').unwrap_or((user, ""));
     push_decoded(&mut pairs, "user", user)?;
     push_decoded(&mut pairs, "password", password)?;
-    if is_cut_within_password(authority, tail) {
+    let (path, query) = tail.split_once('?').unwrap_or((tail, ""));
+    if is_cut_within_password(path, query) {
         return Err(wrong(ENCODE));
     }
     read_hosts(hosts, &mut pairs)?;
-    let (path, query) = tail.split_once('?').unwrap_or((tail, ""));
     push_decoded(&mut pairs, "dbname", path.strip_prefix('/').unwrap_or(path))?;
+    let first_parameter = pairs.len();
     for parameter in query.split('&').filter(|p| !p.is_empty()) {
         let (key, value) =
             parameter.split_once('=').ok_or_else(|| wrong("a parameter after the question mark has no `=`"))?;
@@ -106,22 +136,17 @@ fn read_url(rest: &str) -> Result<Pairs> {
             _ => pairs.push((key, value)),
         }
     }
+    refuse_split_password(pairs.get(first_parameter..).unwrap_or_default())?;
     Ok(pairs)
 }
 
-/// Whether a URL's user name or password contains an unescaped `/` or `?`. For example, `user:pa/ss@host` is split too
-/// early: `authority` is `user:pa`, and the `@` lands in `tail`. But a database name or a parameter may also contain an
-/// `@`. So the result is true only if, in addition, `authority` has an invalid port or the text after the `@` looks
-/// like a host.
-fn is_cut_within_password(authority: &str, tail: &str) -> bool {
-    let Some((before, after)) = tail.split_once('@').filter(|_| !authority.contains('@')) else { return false };
-    let is_port = |one: &str| {
-        let port = one.rsplit_once(':').filter(|_| !one.ends_with(']')).map_or("", |(_, port)| port);
-        port.bytes().all(|byte| byte.is_ascii_digit())
-    };
-    let names_a_host =
-        || !before.contains('=') && after.split('?').next().is_some_and(|host| host.contains([':', '/']));
-    !authority.split(',').all(is_port) || names_a_host()
+/// Whether a URL's user name or password may contain an unescaped `/` or `?`. For example, `user:p@ss/w@host` is split
+/// too early: `ss` becomes the host, and the last `@` lands in the path. So after the host, only the value of a known
+/// parameter may contain an `@`, as in `?user=name@project.iam`.
+fn is_cut_within_password(path: &str, query: &str) -> bool {
+    let is_known =
+        |parameter: &str| parameter.split_once('=').is_some_and(|(key, _)| !matches!(rule(key), Rule::Unknown));
+    path.contains('@') || query.split('&').any(|parameter| parameter.contains('@') && !is_known(parameter))
 }
 
 fn read_hosts(text: &str, pairs: &mut Pairs) -> Result<()> {
@@ -197,6 +222,7 @@ fn read_words(text: &str) -> Result<Pairs> {
         pairs.push((key.to_owned(), value));
         rest = after.trim_start();
     }
+    refuse_split_password(&pairs)?;
     Ok(pairs)
 }
 
@@ -303,7 +329,7 @@ mod tests {
             ("postgresql://w:a#b@h/d", "user=w | password=a#b | host=h | dbname=d"),
             ("postgresql://w:a%2Fb@h/d", "user=w | password=a/b | host=h | dbname=d"),
             ("postgresql://h:1/d?user=a@b&sslrootcert=/ca", "host=h | port=1 | dbname=d | user=a@b | sslrootcert=/ca"),
-            ("postgresql://[::1]:1,h/d@x?sslrootcert=/ca", "host=::1,h | port=1, | dbname=d@x | sslrootcert=/ca"),
+            ("postgresql://[::1]:1,h/d%40x?sslrootcert=/ca", "host=::1,h | port=1, | dbname=d@x | sslrootcert=/ca"),
             ("postgresql:///d?user=a@b", "dbname=d | user=a@b"),
         ] {
             assert_eq!(pairs(text), expected, "{text}");
@@ -317,6 +343,14 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn unencoded_password_is_read_whole_or_refused(password in "[Z1@/?#:&=, ]{1,10}", end in "(:5)?(/d)?") {
+            match read(&format!("postgresql://u:{password}@h{end}")) {
+                Ok(pairs) => prop_assert!(pairs.contains(&("password".to_owned(), password))),
+                Err(error) => prop_assert!(!error.to_string().contains('Z')),
+            }
+        }
+
         #[test]
         fn arbitrary_text_does_not_panic(text in "\\PC{0,80}", url in "(postgres://)?[a-z:/@?&=%,'\\[\\]\\\\ 0]{0,60}") {
             drop(read(&text));

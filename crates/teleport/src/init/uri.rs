@@ -38,6 +38,9 @@ impl Uri {
         }
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        if host.contains(':') && path.contains('@') {
+            return Err(Error::config("the URI's password seems to contain `/`; write `/` as %2F, and `@` as %40"));
+        }
         let [host, path, query, fragment] = [host, path, query, fragment].map(str::to_owned);
         Ok(Self { scheme: scheme.to_ascii_lowercase(), host, path, query, fragment })
     }
