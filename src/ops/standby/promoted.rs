@@ -91,7 +91,9 @@ impl Promoted {
         let home = uzers::get_user_by_uid(uzers::get_effective_uid()).map(|user| ("HOME", user.home_dir().to_owned()));
         let child = Command::new(SHELL)
             .envs(home)
-            .args(["-c", &format!("exec >&2\n{}", script.reveal())])
+            // The script may hold secrets, and all users can read the arguments of a process.
+            .env("DRIFTLESS_HOOK", format!("unset DRIFTLESS_HOOK; {}", script.reveal()))
+            .args(["-c", r#"exec >&2; eval "$DRIFTLESS_HOOK""#])
             .stdin(Stdio::piped())
             .kill_on_drop(true)
             .spawn();
