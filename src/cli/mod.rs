@@ -302,6 +302,7 @@ fn enter(mut config: Config, target: &Target) -> Result<Config> {
     let names = config.names().into_iter().chain(shared);
     let folders: Vec<_> = names.map(|name| Local::new(&config.state_dir, name)).collect();
     user::become_owner(&config.state_dir, &folders, &target.config)?;
+    user::warn_of_other_writers(&target.config);
     // A change of the user resets this setting.
     keep_memory_private();
     folders.iter().try_for_each(Local::refuse_links)?;

@@ -9,6 +9,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use driftless_core::error::{Error, Result};
+use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
@@ -51,6 +52,40 @@ pub(super) fn become_owner(state_dir: &Path, folders: &[Local], config: &Path) -
         .and_then(|()| set_thread_res_gid(gid, gid, gid))
         .and_then(|()| set_thread_res_uid(user, user, user));
     changed.map_err(|error| refused(&format!("{error}; run driftless as that user")))
+}
+
+/// Warns if anyone but root and this process's user can change the file `config`, or replace it or a folder above it.
+pub(super) fn warn_of_other_writers(config: &Path) {
+    let (Ok(real), Ok(named)) = (config.canonicalize(), std::path::absolute(config)) else { return };
+    let mut paths = real.ancestors().chain(named.ancestors());
+    if real.is_file()
+        && let Some((path, (who, remedy))) = paths.find_map(|path| Some((path.display(), other_writer(path)?)))
+    {
+        tracing::warn!(
+            "{path} is writable by {who}, who can thus change the configuration and get the cluster's keys; move the \
+             configuration, or run `{remedy} {path}`"
+        );
+    }
+}
+
+/// Returns who else may write to a file or folder, and the command that ends it.
+fn other_writer(path: &Path) -> Option<(String, &'static str)> {
+    let found = path.metadata().ok()?;
+    // Many systems give each user a group of the same name, and let that group write.
+    let is_private_group = || {
+        let both = uzers::get_user_by_uid(found.uid()).zip(uzers::get_group_by_gid(found.gid()));
+        both.is_some_and(|(user, group)| user.name() == group.name())
+    };
+    match found.mode() {
+        // Kubernetes mounts a ConfigMap read-only, with mode 0777.
+        _ if statvfs(path).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY)) => None,
+        _ if ![0, geteuid().as_raw()].contains(&found.uid()) => Some((name(found.uid()), "chown root")),
+        // In a sticky folder, nobody can replace the files of another user.
+        mode if found.is_dir() && mode & 0o1000 != 0 => None,
+        mode if mode & 0o002 != 0 => Some(("all users".to_owned(), "chmod go-w")),
+        mode if mode & 0o020 != 0 && !is_private_group() => Some(("its group's members".to_owned(), "chmod g-w")),
+        _ => None,
+    }
 }
 
 /// Returns the name of a user, for messages.

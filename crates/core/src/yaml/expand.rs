@@ -4,6 +4,7 @@
 //! Write `$${` for a literal `${`. A `$` before any other character is a plain `$`, because connection strings contain
 //! it. A variable that is not set is an error: a typing error must not become an empty password.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 /// The variables and files that values may refer to. Tests use a fake implementation.
@@ -31,13 +32,22 @@ impl Environment for Process {
     }
 }
 
-/// Reads a text file of at most [`MAX_FILE`] bytes.
+/// Reads a text file of at most [`MAX_FILE`] bytes. Refuses one that all users may change, because a configuration
+/// says where the cluster's keys go, and which commands run.
 pub fn read_text(path: &Path) -> Result<String, String> {
     use std::io::Read as _;
     let mut text = String::new();
     let file = std::fs::File::open(path).map_err(reason)?;
-    if file.metadata().is_ok_and(|metadata| metadata.is_dir()) {
+    let metadata = file.metadata().map_err(reason)?;
+    if metadata.is_dir() {
         return Err("it is a directory".into());
+    }
+    // The mode of a pipe, or of a file without a name, lets nobody in.
+    if metadata.is_file() && metadata.nlink() > 0 && metadata.mode() & 0o002 != 0 {
+        return Err(format!(
+            "it is writable by all users; check its contents, then run `chmod go-w {}`",
+            path.display()
+        ));
     }
     file.take(MAX_FILE + 1).read_to_string(&mut text).map_err(reason)?;
     if text.len() as u64 > MAX_FILE {
