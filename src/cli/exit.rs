@@ -8,6 +8,7 @@ use std::io::Write as _;
 use std::panic::PanicHookInfo;
 
 use driftless_core::error::{Error, Fault};
+use driftless_core::yaml::write::printable;
 
 use crate::cli::args::version;
 
@@ -68,7 +69,7 @@ fn write_line(sentence: &str, exit: Exit, json: bool) {
         format!("driftless: {sentence}")
     };
     // If stderr is closed, only the exit code can still report the error.
-    drop(writeln!(std::io::stderr(), "{line}"));
+    drop(writeln!(std::io::stderr(), "{}", printable(&line)));
 }
 
 /// Makes any panic end the process with exit code 1 and one line of output. The line contains the panic's message only

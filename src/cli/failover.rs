@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::cli::args::Drill;
 use crate::cli::args::{Gate, Promote};
 use crate::cli::exit::Exit;
-use crate::cli::print::Printer;
+use crate::cli::print::{Printer, line};
 use crate::cli::receipt;
 #[cfg(feature = "sqlite")]
 use crate::cli::signals;
@@ -106,10 +106,8 @@ fn confirm(failover: &Failover, mut given: Permissions) -> Result<Permissions> {
 pub(super) async fn resume(replicator: &Replicator, printer: Printer) -> Result<Exit> {
     let all = replicator.oriented().await?.resume().await?;
     for (name, held) in &all {
-        let text = format!(
-            "{name}: accepted; `driftless run` applies the changes\n{}\n",
-            receipt::held_lines(held).join("\n")
-        );
+        let text = line(format!("{name}: accepted; `driftless run` applies the changes"))
+            + &receipt::held_lines(held).iter().map(line).collect::<String>();
         printer.event("resumed", &json!({ "name": name, "held": held }), &text)?;
     }
     if all.is_empty() && !printer.json {
@@ -186,7 +184,7 @@ fn drill_text(rehearsal: &Rehearsal) -> String {
     lines.extend(receipt::contents_lines(contents));
     lines.extend(warnings.iter().map(|warning| format!("  WARNING         {warning}")));
     lines.push("The drill has removed everything that it created.".to_owned());
-    lines.join("\n") + "\n"
+    lines.iter().map(line).collect()
 }
 
 /// Says whether the `dst` of the file is live, whichever way the pipelines run: the standby's servers ask.
@@ -268,7 +266,7 @@ fn protect_like(original: &Path, output: &File) {
 
 pub(super) async fn forget(config: &Config, printer: Printer) -> Result<Exit> {
     for (name, what) in ops::forget::forget(&direction::both(config).await?).await? {
-        printer.event("forgotten", &json!({ "name": name, "what": what }), &format!("{name}: {what}\n"))?;
+        printer.event("forgotten", &json!({ "name": name, "what": what }), &line(format!("{name}: {what}")))?;
     }
     Ok(Exit::Done)
 }

@@ -18,6 +18,7 @@ use axum::routing::get;
 use axum::{Json, Router, middleware};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::timing::wall_clock;
+use driftless_core::yaml::write::printable;
 use driftless_engine::status::StatusHandle;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::{Mutex, MutexGuard};
@@ -60,7 +61,7 @@ impl Dashboard {
     pub(crate) fn unready(&self) -> Vec<String> {
         let reason = |(shared, budget): &(StatusHandle, Duration)| {
             let status = shared.get();
-            unready(&status, *budget).map(|why| format!("{}: {}", status.name, why))
+            unready(&status, *budget).map(|why| printable(&format!("{}: {why}", status.name)))
         };
         self.pipelines.iter().filter_map(reason).collect()
     }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::cli::args::{Journal, Show, Target};
 use crate::cli::exit::Exit;
 use crate::cli::load_as_named;
-use crate::cli::print::{Printer, columns, number, size, write};
+use crate::cli::print::{Printer, columns, line, number, size, write};
 use crate::ops::journal::{self, Change, Checked, Entry, Listing, Range};
 use crate::ops::shared::Log;
 
@@ -68,8 +68,7 @@ fn show(options: &Show) -> Result<()> {
                 return Ok(false);
             }
             left -= 1;
-            lines.push_str(&entry_line(&log.name, &entry, options.values));
-            lines.push('\n');
+            lines.push_str(&line(entry_line(&log.name, &entry, options.values)));
             if lines.len() >= BUFFER_BYTES {
                 is_stdout_open = write(&std::mem::take(&mut lines))?;
             }
@@ -231,7 +230,7 @@ fn listing_text(listing: &Listing) -> String {
     let head = ["SEGMENT", "FIRST FRAME", "FRAMES", "SIZE", "ENCRYPTED", "EARLIEST", "LATEST"];
     out.push_str(&columns(head, rows));
     for (name, damage) in listing.segments.iter().filter_map(|s| Some((&s.name, s.damage.as_ref()?))) {
-        out.push_str(&format!("{name}: DAMAGED: {damage}\n"));
+        out.push_str(&line(format!("{name}: DAMAGED: {damage}")));
     }
     let rows = listing.readers.iter().map(|(reader, bytes)| {
         let name = if reader.outrun { format!("{} (outrun)", reader.name) } else { reader.name.clone() };
@@ -256,7 +255,7 @@ fn listing_text(listing: &Listing) -> String {
             });
             out.push_str(&columns(["SNAPSHOT", "FIRST FRAME", "LAST FRAME", "BEGUN", "ENDED"], rows));
         }
-        Err(error) => out.push_str(&format!("cannot read the snapshots: {error}\n")),
+        Err(error) => out.push_str(&line(format!("cannot read the snapshots: {error}"))),
     }
     let (frames, count) = (number(frames), number(listing.segments.len() as u64));
     let (bytes, unpacked, from, to) = (size(bytes), size(unpacked), shown(earliest), shown(latest));
@@ -265,7 +264,7 @@ fn listing_text(listing: &Listing) -> String {
 
 fn checked_text(checked: &Checked) -> String {
     let Checked { name, sound, segments, frames, changes, items, damage, torn, seconds } = checked;
-    let out: String = damage.iter().map(|what| format!("  {what}\n")).collect();
+    let out: String = damage.iter().map(|what| line(format!("  {what}"))).collect();
     let verdict = if *sound { "sound" } else { "DAMAGED" };
     let torn = if *torn { "; the last write was interrupted or is still running, which is harmless" } else { "" };
     let (segments, frames, changes, items) = (number(*segments), number(*frames), number(*changes), number(*items));

@@ -2,6 +2,8 @@
 //!
 //! A closed pipe (`driftless verify | head -1`) is not an error. The command drops further output, finishes its work,
 //! and exits with its usual code. A command whose only work is printing, such as `journal show`, ends early.
+//!
+//! Names and messages from a backend may hold control characters. Build a line that has one with [`line`].
 
 use std::io::{ErrorKind, Write};
 use std::time::Instant;
@@ -9,6 +11,7 @@ use std::time::Instant;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Level, time};
 use driftless_core::timing::wall_clock;
+use driftless_core::yaml::write::printable;
 use serde::Serialize;
 use serde_json::json;
 
@@ -26,7 +29,11 @@ pub(crate) struct Printer {
 impl Printer {
     /// If `json` is set, prints `value` as JSON. Otherwise prints `text`.
     pub(crate) fn either(self, value: &impl Serialize, text: &str) -> Result<()> {
-        let written = if self.json { write(&json_line(value)) } else { write(text) };
+        let written = if self.json {
+            write(&json_line(value))
+        } else {
+            write(&text.split_terminator('\n').map(line).collect::<String>())
+        };
         written.map(drop)
     }
 
@@ -61,14 +68,17 @@ impl Printer {
 
     /// Prints a key whose rows differ between the sides. The caller has hidden the secret parts of `key`.
     pub(crate) fn difference(self, what: &str, key: &str) -> Result<()> {
-        self.event("difference", &json!({ "what": what, "key": key }), &format!("  {what}: {key}\n"))
+        self.event("difference", &json!({ "what": what, "key": key }), &line(format!("  {what}: {key}")))
     }
 
     /// Prints all findings of `check`, the worst ones first.
     pub(crate) fn findings(self, mut findings: Vec<CheckResult>) -> Result<()> {
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
         let is_coloured = width().is_some() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-        findings.iter().try_for_each(|finding| self.event("finding", finding, &finding_text(finding, is_coloured)))?;
+        findings.iter().try_for_each(|finding| match self.json {
+            true => self.event("finding", finding, ""),
+            false => self.text(&finding_text(finding, is_coloured)),
+        })?;
         let count = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
         let (errors, warnings) = (count(Level::Error), count(Level::Warning));
         let counted = |count: usize, what: &str| format!("{count} {what}{}", if count == 1 { "" } else { "s" });
@@ -94,9 +104,14 @@ impl Printer {
     /// Prints that a replication slot was dropped, or the SQL statement that an administrator must run to drop it.
     pub(crate) fn dropped(self, dropped: &Dropped) -> Result<()> {
         let Dropped { name, what, advice, .. } = dropped;
-        let advice = if advice.is_empty() { String::new() } else { format!("    {advice}\n") };
-        self.event("dropped", dropped, &format!("{name}: {what}\n{advice}"))
+        let advice = if advice.is_empty() { String::new() } else { line(format!("    {advice}")) };
+        self.event("dropped", dropped, &(line(format!("{name}: {what}")) + &advice))
     }
+}
+
+/// Returns `text` as exactly one line, which cannot control a terminal.
+pub(super) fn line(text: impl AsRef<str>) -> String {
+    printable(text.as_ref()) + "\n"
 }
 
 fn copied_text(copied: &Copied) -> String {
@@ -132,7 +147,7 @@ fn verified_text(verified: &Verified) -> String {
     ]));
     let verdict = if verified.equal { "equal" } else { "DIFFERENT" };
     let judged = if verified.live { "" } else { ", compared as is: no process runs this pipeline" };
-    let unseen: String = verified.unseen.iter().map(|what| format!("  also: {what}\n")).collect();
+    let unseen: String = verified.unseen.iter().map(|what| line(format!("  also: {what}"))).collect();
     format!("{name}: {verdict}: {} in {seconds:.1} s{judged}\n{unseen}", said.join(", "))
 }
 
@@ -150,8 +165,8 @@ fn finding_text(finding: &CheckResult, is_coloured: bool) -> String {
     };
     let severity = if is_coloured { format!("\x1b[{colour}m{severity}\x1b[0m") } else { severity.to_owned() };
     let place = if side.is_empty() { name.clone() } else { format!("{name} {side}") };
-    let advice = if advice.is_empty() { String::new() } else { format!("    {}\n", advice.replace('\n', "\n    ")) };
-    format!("{severity}: {place}: {what}\n{advice}")
+    let advice = if advice.is_empty() { String::new() } else { line(format!("    {advice}")) };
+    format!("{severity}: {place}: {}{advice}", line(what))
 }
 
 /// Returns the table of `status`.
@@ -172,7 +187,7 @@ pub(super) fn table(views: &[View]) -> String {
     for view in views {
         let said = sentence(view);
         if !said.is_empty() {
-            out.push_str(&format!("{}: {said}\n", view.name));
+            out.push_str(&line(format!("{}: {said}", view.name)));
         }
         if view.left_out > 0 {
             let count = number(view.left_out);
@@ -213,6 +228,7 @@ fn sentence(view: &View) -> String {
 
 /// Formats a head and rows as lines with aligned columns.
 pub(super) fn columns<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    let rows = rows.map(|row| row.map(|cell| printable(&cell)));
     let rows: Vec<[String; N]> = std::iter::once(head.map(str::to_owned)).chain(rows).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: [usize; N] = std::array::from_fn(width);
@@ -263,7 +279,7 @@ struct Event<'a, T> {
 }
 
 fn json_line(value: &impl Serialize) -> String {
-    serde_json::to_string(value).expect("results are plain data with text keys") + "\n"
+    line(serde_json::to_string(value).expect("results are plain data with text keys"))
 }
 
 /// Writes to stdout. Returns false if the reader of stdout has closed the pipe.

@@ -8,6 +8,7 @@ use std::io::{IsTerminal as _, Write};
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use driftless_core::yaml::write::printable;
 use driftless_engine::status::{Phase, Status, StatusHandle};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use tokio::time::Instant;
@@ -102,7 +103,7 @@ impl Line {
                 let walking = is_walking(status.phase);
                 bar.set_length(if walking { walk.ranges.max(1) as u64 } else { 1 });
                 bar.set_position(if walking { walk.ranges_done as u64 } else { u64::from(status.consistent) });
-                bar.set_message(sentence);
+                bar.set_message(printable(&sentence));
             }
             // Without bars, log progress only during a first copy or a resync.
             None if is_walking(status.phase) => tracing::info!(pipeline = status.name, "{sentence}"),

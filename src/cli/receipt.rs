@@ -4,7 +4,7 @@ use driftless_teleport::cluster::Contents;
 use driftless_teleport::freeze::shell_word;
 use driftless_teleport::rewind::Consequences;
 
-use crate::cli::print::number;
+use crate::cli::print::{line, number};
 use crate::ops::hold::Held;
 use crate::{Confirmed, FailedBack, Receipt, Step};
 
@@ -65,7 +65,7 @@ pub(super) fn text(receipt: &Receipt) -> String {
     ] {
         lines.extend(all.iter().map(|text| format!("  {label:15} {text}")));
     }
-    lines.join("\n") + "\n"
+    lines.iter().map(line).collect()
 }
 
 /// Formats why the brake holds changes, and which.
@@ -89,8 +89,8 @@ fn objects_text(receipt: &Receipt) -> String {
         (None, Some(until)) => format!("has every object up to {until}; later ones may be missing"),
         (None, None) => "may be incomplete: no driftless process on this machine has finished copying".to_owned(),
     };
-    let source = receipt.source_detail.iter().map(|error| format!("  source          does not answer: {error}\n"));
-    let warnings = receipt.warnings.iter().map(|warning| format!("  WARNING         {warning}\n"));
+    let source = receipt.source_detail.iter().map(|error| line(format!("  source          does not answer: {error}")));
+    let warnings = receipt.warnings.iter().map(|warning| line(format!("  WARNING         {warning}")));
     format!("{pipeline}: the replica {what}\n{}", source.chain(warnings).collect::<String>())
 }
 
@@ -116,8 +116,8 @@ pub(super) fn contents_lines(contents: &Contents) -> Vec<String> {
 pub(super) fn steps(steps: &[Step]) -> String {
     let mut text = "\nNext:\n".to_owned();
     for (number, Step { what, commands }) in (1..).zip(steps) {
-        text += &format!("{number:3}. {what}\n");
-        text.extend(commands.iter().map(|command| format!("       {command}\n")));
+        text += &line(format!("{number:3}. {what}"));
+        text.extend(commands.iter().map(|command| line(format!("       {command}"))));
     }
     text
 }
@@ -130,10 +130,9 @@ pub(super) fn confirmed(Confirmed { cluster, server, proxy, proxy_error }: &Conf
             format!("WARNING: users cannot reach it at {address} yet: {why}. Check the proxies and DNS.")
         }
     };
-    format!(
-        "\nCONFIRMED: auth server {server} runs {cluster} on the promoted backend, with the same authorities.\n\
-         {proxy}\n"
-    )
+    let confirmed =
+        format!("CONFIRMED: auth server {server} runs {cluster} on the promoted backend, with the same authorities.");
+    ["", &confirmed, &proxy].map(line).concat()
 }
 
 pub(super) fn failed_back(FailedBack { pipeline, from, to, lost, .. }: &FailedBack) -> String {
@@ -149,17 +148,17 @@ pub(super) fn failed_back(FailedBack { pipeline, from, to, lost, .. }: &FailedBa
             .iter()
             .zip(&lost.resources)
             .filter(|(_, one)| one["kind"] == "lock")
-            .map(|(name, lock)| format!("  LOST LOCK       {name} on {}\n", lock["spec"]["target"])),
+            .map(|(name, lock)| line(format!("  LOST LOCK       {name} on {}", lock["spec"]["target"]))),
     );
     if let Some(file) = &lost.file {
-        text += &format!("  only there      {}\n", some(&lost.only_old));
+        text += &line(format!("  only there      {}", some(&lost.only_old)));
         text += &format!(
             "                  lost, or deleted since; review, then: tctl create {}\n",
             shell_word(&file.display().to_string())
         );
     }
     if !lost.differed.is_empty() {
-        text += &format!("  differed        {}; the old versions are in replaced.jsonl\n", some(&lost.differed));
+        text += &line(format!("  differed        {}; the old versions are in replaced.jsonl", some(&lost.differed)));
     }
     let unsaved: Vec<_> = lost.unsaved.iter().map(|(class, count)| format!("{count} {class}")).collect();
     if !unsaved.is_empty() {

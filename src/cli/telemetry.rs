@@ -3,11 +3,16 @@
 
 use driftless_core::error::{Error, Result};
 use driftless_core::telemetry::names;
+use driftless_core::yaml::write::printable;
 use metrics::{Unit, describe_counter, describe_gauge, gauge};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use parking_lot::Mutex;
+use tracing::{Event, Subscriber};
 use tracing_subscriber::EnvFilter;
-use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, MakeWriter};
+use tracing_subscriber::registry::LookupSpan;
 
 /// Format of the log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,10 +40,40 @@ where
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).with_ansi(colours);
     // If logging is already set up in this process (tests), the first setup stays.
     match format {
-        Format::Text => drop(builder.with_target(false).try_init()),
+        Format::Text => drop(builder.with_target(false).map_fmt_fields(Escaped).try_init()),
         Format::Json => {
-            drop(builder.json().flatten_event(true).with_current_span(false).with_span_list(false).try_init())
+            let builder = builder.json().flatten_event(true).with_current_span(false).with_span_list(false);
+            drop(builder.map_event_format(Escaped).try_init());
         }
+    }
+}
+
+/// A formatter whose control characters are escaped, so that a name from a backend cannot forge a line. Text logs wrap
+/// only their fields in it, which keeps the colour of the level.
+struct Escaped<F>(F);
+
+impl<'w, F: for<'a> FormatFields<'a>> FormatFields<'w> for Escaped<F> {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        self.0.format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&printable(&text))
+    }
+}
+
+impl<S, N, F: FormatEvent<S, N>> FormatEvent<S, N> for Escaped<F>
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(
+        &self,
+        context: &FmtContext<'_, S, N>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> std::fmt::Result {
+        let mut text = String::new();
+        self.0.format_event(context, Writer::new(&mut text), event)?;
+        writeln!(writer, "{}", printable(text.trim_end()))
     }
 }
 

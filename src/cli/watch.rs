@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use driftless_core::yaml::write::printable;
 use driftless_engine::reason::Reason;
 
 use crate::cli::print::{lag, number};
@@ -78,7 +79,7 @@ fn line(view: &View, [rate, left]: [&str; 2], head: &[(&str, usize); 5], width: 
     let cells = [view.name.as_str(), &state, &lag, rate, left];
     let cells = cells.iter().zip(head).map(|(cell, (_, width))| format!("{:width$}", cut(cell, *width)));
     let text = cells.chain([view.reasons.to_string()]).collect::<Vec<_>>().join(" ");
-    let text = cut(&text, width);
+    let text = cut(&printable(&text), width);
     format!("\x1b[{}m{}\x1b[0m\n", colour(view), text.trim_end())
 }
 

@@ -47,6 +47,7 @@ mod standby;
 mod states;
 mod stopping;
 mod strangers;
+mod untrusted;
 mod users;
 
 /// The program's allocator, because some proofs measure the library inside this process.

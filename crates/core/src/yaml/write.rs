@@ -30,11 +30,21 @@ pub(super) fn written(value: &Value) -> String {
 
 /// Quotes a text as in JSON, which is valid YAML. Also escapes the unprintable characters that JSON leaves as they are.
 pub(super) fn quoted(text: &str) -> String {
-    let escaped = |c: char| if is_unprintable(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() };
-    serde_json::Value::from(text).to_string().chars().map(escaped).collect()
+    printable(&serde_json::Value::from(text).to_string())
 }
 
-/// Whether a YAML parser may refuse a character, or read it as the end of a line.
+/// Replaces each unprintable character, including line breaks, by an escape such as `\u001b`. A line of JSON keeps its
+/// meaning, and a second call changes nothing.
+pub fn printable(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for c in text.chars() {
+        if is_unprintable(c) { out.push_str(&format!("\\u{:04x}", u32::from(c))) } else { out.push(c) }
+    }
+    out
+}
+
+/// Whether a character may end a line, control a terminal, turn the direction of text, or be refused by a YAML parser.
 pub fn is_unprintable(c: char) -> bool {
-    c.is_control() || matches!(c, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
+    c.is_control()
+        || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
 }
