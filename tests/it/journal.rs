@@ -298,3 +298,66 @@ fn the_journal_of_a_renamed_pipeline_is_listed_until_deleted() {
     assert!(Command::new("sh").args(["-c", &delete]).status().unwrap().success());
     assert_eq!(lines(&captured.site.run("journal ls", &["--json"]).stdout).len(), 1);
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn a_plain_segment_under_a_key_is_never_applied() {
+    let key = format!("key: '{}'", "5".repeat(64));
+    let captured = Captured::new("journal-plain", &["s"], &format!(", {key}"));
+    let site = &captured.site;
+    crate::promote::cluster_items().iter().for_each(|item| captured.source.put(item));
+    captured.fill();
+    // With only an old key, `capture` appends what a forger would: a plain segment that continues the chain.
+    let yaml = std::fs::read_to_string(site.config()).unwrap();
+    std::fs::write(site.config(), yaml.replace(&key, &format!("old_keys: ['{}']", "5".repeat(64)))).unwrap();
+    let capture = site.start("capture", &[]);
+    captured.put("/apps/forged", b"{}", 21);
+    site.wait("the change is captured", PATIENCE, || changes(&captured.show(&[])).len() == 23);
+    assert!(capture.stop(PATIENCE).success());
+    std::fs::write(site.config(), yaml).unwrap();
+
+    std::fs::remove_dir_all(site.folder().join("src")).unwrap();
+    let verified = site.run("journal verify", &[]);
+    let receipt = site.done("promote", &["--source-lost"]);
+    let replica = SqliteDb::at(site.folder().join("s"));
+    assert_eq!(replica.query("select count(*) from kv where cast(key as text) = '/apps/forged'").trim(), "0");
+    assert!(receipt.to_string().contains("it is not encrypted"), "{receipt}");
+    assert_eq!(verified.code, Some(4), "{}", verified.stdout);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_first_key_sets_the_plain_journal_aside_and_the_replica_follows() {
+    let captured = Captured::new("journal-first-key", &["s"], "");
+    let site = &captured.site;
+    captured.fill();
+    captured.fill();
+    let yaml = std::fs::read_to_string(site.config()).unwrap();
+    std::fs::write(site.config(), yaml.replace(": never", &format!(": never, key: '{}'", "5".repeat(64)))).unwrap();
+    captured.put("/apps/second", b"{}", 21);
+    let _program = captured.start();
+    assert_eq!(site.status()["gaps"], 0);
+    site.done("verify", &[]);
+    site.done("journal verify", &[]);
+    assert!(site.run("check", &["--json"]).stdout.contains("(files: 2)"), "{}", site.log());
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn check_names_every_damaged_segment_and_a_restart_deletes_none() {
+    let captured = Captured::new("journal-aside", &["s"], "");
+    let site = &captured.site;
+    (0..3).for_each(|_| captured.fill());
+    let segments = captured.segments();
+    let [_, newest] = [&segments[0], &segments[2]].map(|path| {
+        let mut bytes = std::fs::read(path).unwrap();
+        bytes[160] ^= 1;
+        std::fs::write(path, &bytes).unwrap();
+        let said = site.run("check", &["--json"]).stdout;
+        assert!(said.contains(name(path)), "{said}");
+        bytes
+    });
+    let _program = captured.start();
+    assert!(std::fs::read(segments[2].with_extension("segment.1.aside")).unwrap() == newest);
+    assert!(site.run("check", &["--json"]).stdout.contains("*.aside"), "{}", site.log());
+}

@@ -6,14 +6,14 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use driftless_core::error::Fault;
 use driftless_core::model::{Finding, Level, Micros};
 use rustix::fs::{Access, access};
 
 use crate::crypt::Keys;
 use crate::files::{Disk, Folder, free};
+use crate::inspect::verify_beside;
+use crate::recover::ASIDE;
 use crate::seek::{reached, snapshots};
-use crate::segment::segments;
 
 /// LIMIT: the check warns if the disk space for the journal is less than `max_bytes / NEARLY_FULL`.
 const NEARLY_FULL: u64 = 10;
@@ -43,7 +43,10 @@ pub fn check(folder: &Path, keys: &Keys, expected: Expected) -> Vec<Finding> {
     let (mut found, mut used) = (Vec::new(), 0);
     if existing == folder {
         used = check_modes(folder, &mut found);
-        found.extend(check_contents(folder, keys, expected));
+        let disk = Arc::new(Folder::at(folder)) as Arc<dyn Disk>;
+        found.extend(check_contents(&disk, keys));
+        found.extend(check_snapshot(&disk, keys, expected));
+        found.extend(check_aside(&*disk, folder));
     }
     if let Some(free) = free(existing) {
         let room = free.saturating_add(used);
@@ -81,25 +84,42 @@ fn check_modes(folder: &Path, found: &mut Vec<Finding>) -> u64 {
     bytes
 }
 
-/// Checks whether the newest part of an existing journal is readable, and whether its newest snapshot is too old.
-fn check_contents(folder: &Path, keys: &Keys, expected: Expected) -> Option<Finding> {
-    let disk = Arc::new(Folder::at(folder)) as Arc<dyn Disk>;
-    if segments(&*disk).is_ok_and(|all| all.is_empty()) {
-        return None;
-    }
-    if let Err(error) = reached(&disk, keys) {
-        return Some(match error.fault() {
-            Fault::Corrupt => Finding::new(
-                Level::Warning,
-                format!("the journal is damaged at its end: {error}"),
-                "nothing to do: `run` removes the damaged part and reads it again from the source; if the source no \
-                 longer has it, `run` resyncs the replica",
-            ),
-            _ => Finding::new(Level::Error, error.to_string(), ""),
-        });
-    }
+/// Reads the whole journal, and reports each damage.
+fn check_contents(disk: &Arc<dyn Disk>, keys: &Keys) -> Vec<Finding> {
+    let mut damage = match verify_beside(disk, keys) {
+        Ok(verified) => verified.damage,
+        Err(error) => return vec![Finding::new(Level::Error, error.to_string(), "")],
+    };
+    let at_end = damage.pop_if(|_| reached(disk, keys).is_err()).map(|what| {
+        let remedy = "`run` sets the damaged part aside and reads it again from the source; if the source no longer \
+                      has it, `run` resyncs the replica";
+        Finding::warning(format!("the journal is damaged at its end: {what}"), remedy)
+    });
+    let remedy = "check the disk; no moment from there to the next snapshot can be restored, and a replica that still \
+                  needs this part resyncs";
+    damage
+        .iter()
+        .map(|what| Finding::warning(format!("the journal is damaged: {what}"), remedy))
+        .chain(at_end)
+        .collect()
+}
+
+/// Reports the segments that recovery has set aside. Only the operator removes them.
+fn check_aside(disk: &dyn Disk, folder: &Path) -> Option<Finding> {
+    let count = disk.names().ok()?.iter().filter(|name| name.ends_with(ASIDE)).count();
+    let what = format!("driftless has set aside damaged or unencrypted segments of the journal (files: {count})");
+    let remedy = format!(
+        "they may hold private keys; once `driftless verify` passes and you do not need their history, run rm \
+         '{}'/*{ASIDE}",
+        folder.display()
+    );
+    (count > 0).then(|| Finding::warning(what, remedy))
+}
+
+/// Checks whether the newest snapshot is too old.
+fn check_snapshot(disk: &Arc<dyn Disk>, keys: &Keys, expected: Expected) -> Option<Finding> {
     let every = expected.snapshot_every?;
-    let ended = snapshots(&disk, keys).ok()?.last()?.ended_at;
+    let ended = snapshots(disk, keys).ok()?.last()?.ended_at;
     let what = "the newest snapshot in the journal is older than two `snapshot_every` intervals";
     let remedy = "start `run` or `capture`; if one is running, its log says why it takes no snapshot";
     (expected.now.saturating_sub(ended) > every.saturating_mul(2)).then(|| Finding::new(Level::Warning, what, remedy))

@@ -95,7 +95,8 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Creates a set of keys in which `current` encrypts new segments. `Keys::default()` leaves them unencrypted.
+    /// Creates a set of keys in which `current` encrypts new segments, and plain ones count as damage.
+    /// `Keys::default()` leaves them unencrypted.
     pub fn new(current: Key) -> Self {
         Self { current: Some(current), old: BTreeMap::new() }
     }

@@ -272,12 +272,13 @@ fn damaged_end_is_cut_off_only_on_request() {
         let mut flipped = whole.clone();
         flipped[at] ^= 4;
         let copy = faulty.copy();
-        copy.put(&name, flipped);
+        copy.put(&name, flipped.clone());
         assert_eq!(Writer::open(disk(&copy), options(500, None)).err().unwrap().fault(), Fault::Corrupt, "byte {at}");
         let cut = || Options { on_damage: OnDamage::Cut, ..options(500, None) };
         let (_, found) = Writer::open(disk(&copy), cut()).unwrap();
         let damage = found.damage.unwrap();
         assert!(damage.contains(&name), "{damage}");
+        assert_eq!(copy.bytes(&format!("{name}.1.aside")), flipped, "byte {at}");
         assert!(found.last < 12 && found.last >= newest - 1);
         assert_eq!(found.reached.get(&partition()), &place(found.last as u32));
         // The source sends the lost changes again.

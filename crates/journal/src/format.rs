@@ -3,6 +3,7 @@
 //! ```text
 //! folder  = <sequence of its first frame, 20 digits>.segment*
 //!           mark  lock  <name>.reader*           see `durable_offset`, `files`, `cursors`
+//!           <segment's name>.<number>.aside*      see `recover`
 //! segment = head frame*                          little endian throughout
 //! head    = "driftjnl"                           8
 //!           u16 version = 1                      2

@@ -14,7 +14,7 @@ const PACKED: &str = include_str!("../golden/journal-v1-packed.txt");
 
 /// Writes a journal with a record of each kind, over three segments.
 fn sample(faulty: &Faulty, options: Options) {
-    let writer = open(faulty, options);
+    let writer = open(faulty, Options { segment_age: i64::MAX, ..options });
     for (number, batch) in (0..).zip(tail()) {
         writer.append(&batch, 1_700_000_000_000_000).unwrap();
         if number % 3 == 1 {
@@ -83,8 +83,8 @@ fn judge(golden: &str, made: &Faulty) {
     assert_eq!((read, end.unwrap()), (wrote, Fetched::End));
     assert_eq!(verify(&old, Reader::settled(&old)).damage, Vec::<String>::new());
     assert_eq!(Cursor::all(&old).unwrap(), Cursor::all(made).unwrap());
-    // A writer can continue the old journal.
-    let more = simple(&old, 1, options(1 << 20, Some(7)));
+    // A writer can continue the old journal, whose last segment is plain.
+    let more = simple(&old, 1, options(1 << 20, None));
     assert_eq!(all(&old).0.last(), more.last());
 }
 

@@ -21,7 +21,7 @@ pub enum Pack {
 pub enum OnDamage {
     /// Refuse to open the journal.
     Refuse,
-    /// Cut the damaged part off, and report it. For callers that can read the lost data again from the source, or
+    /// Set the damaged part aside, and report it. For callers that can read the lost data again from the source, or
     /// resync the destinations.
     Cut,
 }

@@ -1,9 +1,9 @@
 //! Prepares a journal for a new writer: finds out how far it reaches, and cuts off what a crash left.
 //!
 //! Invariants: recovery makes the end of the journal durable before any reader or writer relies on it. Recovery cuts
-//! off data that was never durable. It cuts off a damaged end only if the caller can get that data again. It reads only
-//! the newest segment that has frames, because every segment begins with the positions of all partitions. Readers
-//! report damage in older segments.
+//! off data that was never durable. It never deletes a damaged end, which may hold the only copy of later changes: it
+//! sets those segments aside, under names that no reader opens. It reads only the newest segment that has frames,
+//! because every segment begins with the positions of all partitions. Readers report damage in older segments.
 
 use std::sync::Arc;
 
@@ -12,12 +12,12 @@ use driftless_core::model::Checkpoint;
 
 use crate::codec::Snapshot;
 use crate::durable_offset::DurableOffset;
-use crate::files::{Disk, failed};
+use crate::files::{Disk, DiskFile, failed};
 use crate::format::{Salt, segment_name};
 use crate::options::{OnDamage, Options};
 use crate::reader::{Fetched, Reader, TornTail};
 use crate::records::JournalState;
-use crate::segment::{head_of, remove_segment, segments, unreadable};
+use crate::segment::{head_of, segment_size, segments, unreadable};
 
 /// The result of crash recovery, which runs when a writer opens a journal.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -32,13 +32,16 @@ pub struct Recovered {
     pub reached: Checkpoint,
     /// The interrupted write that recovery has removed from the end. That data was never durable.
     pub cut: Option<TornTail>,
-    /// Describes the damage that recovery has cut off, in one sentence. The removed frames had been durable.
+    /// Describes the damage that recovery has set aside, in one sentence. Those frames had been durable.
     pub damage: Option<String>,
     /// The complete snapshots that the journal holds, oldest first.
     pub snapshots: Vec<Snapshot>,
 }
 
-/// LIMIT: how many bytes of a segment's end are rewritten at a time, to make them durable.
+/// How the name of a segment ends that was set aside.
+pub(crate) const ASIDE: &str = ".aside";
+
+/// LIMIT: how many bytes of a segment are copied at a time.
 const PIECE: usize = 1 << 20;
 
 /// Prepares the journal on `disk` for a new writer. Returns what was found, the state of the journal, and the salt of
@@ -139,22 +142,42 @@ fn sync_end(disk: &dyn Disk) -> Result<()> {
 
 /// Rewrites everything after the offset `at` in the file `name`, and syncs the file. A new fsync alone is not enough:
 /// after a failed fsync, the kernel may treat pages as clean that never reached the disk.
-fn rewrite_from(disk: &dyn Disk, name: &str, mut at: u64) -> std::io::Result<()> {
-    let mut file = disk.open(name)?;
+fn rewrite_from(disk: &dyn Disk, name: &str, at: u64) -> std::io::Result<()> {
+    let file = disk.open(name)?;
     if at >= file.length()? {
         return Ok(());
     }
+    copy(&*file, &mut *disk.open(name)?, at)?;
+    disk.sync_names()
+}
+
+/// Copies everything after the offset `at` to the same offset of `to`, and syncs that file.
+fn copy(from: &dyn DiskFile, to: &mut dyn DiskFile, mut at: u64) -> std::io::Result<()> {
     let mut piece = vec![0; PIECE];
     loop {
-        let read = file.read(at, &mut piece)?;
+        let read = from.read(at, &mut piece)?;
         if read == 0 {
-            break;
+            return to.sync();
         }
-        file.write(at, &piece[..read])?;
+        to.write(at, &piece[..read])?;
         at += read as u64;
     }
-    file.sync()?;
-    disk.sync_names()
+}
+
+/// Gives the segment `first` an unused name that ends with [`ASIDE`], durably. If it `stays`, a copy gets that name.
+fn set_aside(disk: &dyn Disk, first: u64, stays: bool) -> Result<()> {
+    let name = segment_name(first);
+    let from = if stays { format!("{name}.new") } else { name.clone() };
+    let moved = disk.names().and_then(|names| {
+        let unused = (1..=names.len() + 1).map(|n| format!("{name}.{n}{ASIDE}")).find(|to| !names.contains(to));
+        if stays {
+            // Half a copy must not keep the disk full.
+            copy(&*disk.open(&name)?, &mut *disk.create(&from)?, 0).inspect_err(|_| drop(disk.remove(&from)))?;
+        }
+        disk.rename(&from, &unused.expect("there must be more numbers than files"))?;
+        disk.sync_names()
+    });
+    moved.map_err(|error| failed(format!("set the damaged journal segment {name} aside"), error))
 }
 
 /// Removes the segment files that a crash left without their final names.
@@ -175,16 +198,15 @@ fn cut_torn(disk: &dyn Disk, cut: &TornTail) -> Result<()> {
     Ok(())
 }
 
-/// Cuts off everything after the last sound frame, `last`, which ends at the offset `at` of `segment`. Removes the
+/// Sets aside everything after the last sound frame, `last`, which ends at the offset `at` of `segment`. Moves the
 /// newest segment first, so that the remaining segments stay contiguous even after a crash.
 fn cut_damage(disk: &dyn Disk, (segment, at, last): SoundEnd) -> Result<()> {
-    for first in segments(disk)?.into_iter().rev().filter(|first| *first > segment) {
-        remove_segment(disk, first)?;
+    for first in segments(disk)?.into_iter().rev().filter(|first| *first > segment.min(last)) {
+        set_aside(disk, first, false)?;
     }
-    if last >= segment {
+    if last >= segment && segment_size(disk, segment)? > at {
+        set_aside(disk, segment, true)?;
         cut_torn(disk, &TornTail { segment: segment_name(segment), at, bytes: 0 })?;
-    } else if segments(disk)?.contains(&segment) {
-        remove_segment(disk, segment)?;
     }
     // The durable offset file names frames that are gone now. Remove it last: if a crash interrupts the cut, the
     // durable offset still shows that frames are missing.

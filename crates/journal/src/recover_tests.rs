@@ -95,3 +95,39 @@ fn new_reader_returns_only_durable_data() {
         assert_eq!(seen(&batch), seen(&one(1)));
     }
 }
+
+#[test]
+fn plain_segment_is_damage_wherever_it_lies_if_there_is_a_key() {
+    for plain in 0..3 {
+        let faulty = Faulty::default();
+        let writer = open(&faulty, options(1 << 20, None));
+        for number in 0..3 {
+            writer.use_keys(keys((number != plain).then_some(7))).unwrap();
+            writer.append(&one(number), 0).unwrap();
+            writer.commit().unwrap();
+        }
+        let (read, end) = rest(Reader::at_beginning(disk(&faulty), keys(Some(8))).unwrap());
+        assert_eq!((read.len(), end.unwrap_err().fault()), (plain as usize, Fault::Corrupt));
+        assert_eq!(verify_beside(&disk(&faulty), &keys(Some(8))).unwrap().damage.len(), 1);
+    }
+}
+
+#[test]
+fn neither_a_full_disk_nor_later_damage_destroys_a_damaged_segment() {
+    let (faulty, name) = (Faulty::default(), segment_name(1));
+    let cut = || Options { on_damage: OnDamage::Cut, ..options(1 << 20, None) };
+    simple(&faulty, 9, cut());
+    let damaged = [1, 2].map(|number| {
+        let mut bytes = faulty.bytes(&name);
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 1;
+        faulty.put(&name, bytes.clone());
+        faulty.room(Some(10));
+        assert_eq!(Writer::open(disk(&faulty), cut()).err().unwrap().fault(), Fault::Transient);
+        faulty.room(None);
+        drop(open(&faulty, cut()));
+        (format!("{name}.{number}.aside"), bytes)
+    });
+    faulty.power_loss(|_| 0);
+    assert!(damaged.iter().all(|(name, bytes)| faulty.bytes(name) == *bytes));
+}

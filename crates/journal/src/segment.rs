@@ -61,8 +61,8 @@ impl Segment {
     /// `keys` is `None`, only [`Segment::skim`] may be called.
     ///
     /// # Errors
-    /// Corrupt, for a damaged head; Config, for another version, or a key that the caller did not give; PositionLost,
-    /// when retention has removed the segment.
+    /// Corrupt, for a damaged head, or a plain segment although there is a current key; Config, for another version, or
+    /// a key that the caller did not give; PositionLost, when retention has removed the segment.
     pub(crate) fn open(disk: &dyn Disk, first: u64, keys: Option<&Keys>) -> Result<Option<Self>> {
         let name = segment_name(first);
         let file = disk.open(&name).map_err(|error| match error.kind() {
@@ -70,6 +70,10 @@ impl Segment {
             _ => unreadable(&name, error),
         })?;
         let Some((mut head, bytes)) = read_head(&*file, &name, first)? else { return Ok(None) };
+        // Only the key proves who wrote a segment: anybody can compute its checksums.
+        if head.key.is_none() && keys.and_then(Keys::current).is_some() {
+            return Err(damaged(&name, 0, "it is not encrypted, so it is older than `key`, or forged"));
+        }
         if keys.is_none() {
             head.key = None;
         }

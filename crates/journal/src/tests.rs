@@ -327,7 +327,7 @@ fn new_key_starts_a_segment_and_old_ones_stay_readable() {
     let used: Vec<_> = list(&disk(&faulty)).unwrap().into_iter().map(|segment| segment.key).collect();
     assert_eq!(used, [None, Some(key(7).id()), Some(key(8).id()), Some(key(8).id())]);
     assert_eq!(all(&faulty).0, wrote);
-    let reader = Reader::at_beginning(disk(&faulty), Keys::new(key(8))).unwrap();
+    let reader = Reader::at_beginning(disk(&faulty), Keys::default().with_old(key(8))).unwrap();
     let (read, end) = rest(reader);
     assert_eq!((read.len(), end.unwrap_err().fault()), (1, Fault::Config), "the second segment needs key 7");
 }
