@@ -60,7 +60,7 @@ for part in "$@"; do
       # Debian has no small S3 server with conditional writes, so scripts/go_server.sh builds one.
       need go golang-go
       ;;
-    long) ;;
+    long) need faketime faketime ;;
     browser)
       need chromedriver chromium chromium-driver
       need curl curl

@@ -98,7 +98,7 @@ async fn find(work: &PastRun<'_>, at: &Bound, request: String) -> Result<History
 
 /// Returns the error for a moment that the journal cannot restore. The error names the earliest possible moment.
 fn unrestorable(disk: &Arc<dyn Disk>, keys: &Keys, at: &Bound) -> Result<Error> {
-    let oldest: Option<Snapshot> = snapshots(disk, keys)?.into_iter().next();
+    let oldest: Option<Snapshot> = snapshots(disk, keys)?.into_iter().min_by_key(|snapshot| snapshot.ended_at);
     let Some(from) = oldest.and_then(|snapshot| commit_time(snapshot.ended_at)) else {
         return Ok(Error::config(
             "the journal holds no complete snapshot, so nothing can be restored; `journal.snapshot_every` sets whether \

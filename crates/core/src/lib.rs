@@ -13,6 +13,7 @@
 #![warn(unreachable_pub)]
 
 pub mod backoff;
+mod clock;
 pub mod conditional;
 pub mod control;
 pub mod convert;

@@ -9,6 +9,8 @@
 
 use std::time::Duration;
 
+pub use crate::clock::{wall_clock, went_back};
+
 /// The environment variable that overrides fields by name, such as `tick=100ms,answer=2m`. It is meant for tests.
 pub const VARIABLE: &str = "DRIFTLESS_TIMING";
 
@@ -240,11 +242,6 @@ impl Timing {
             ("broker", &mut limits.broker),
         ]
     }
-}
-
-/// Returns the current time by the clock of this machine.
-pub fn wall_clock() -> crate::model::Micros {
-    jiff::Timestamp::now().as_microsecond()
 }
 
 #[cfg(test)]

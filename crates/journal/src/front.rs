@@ -226,7 +226,9 @@ impl Front {
         let Some(open) = &self.open else { return Ok(()) };
         let size = open.size + self.records.len() as u64;
         let full = open.tables.all().len() + tables > TABLES_MAX || size >= self.options.segment_bytes;
-        if full || now.saturating_sub(open.made) >= self.options.segment_age { self.roll() } else { Ok(()) }
+        // The clock may have been set back.
+        let old = now.abs_diff(open.made) >= self.options.segment_age.unsigned_abs();
+        if full || old { self.roll() } else { Ok(()) }
     }
 
     /// Ends the current segment. The next record begins a new one.

@@ -311,7 +311,7 @@ pub(super) fn seek(bound: &Bound, disk: &Arc<dyn Disk>, keys: &Keys, through: u6
 pub(super) fn time_range(disk: &Arc<dyn Disk>) -> Result<Option<(Timestamp, Timestamp)>> {
     let segments = list(disk)?;
     let latest = segments.iter().filter_map(|segment| segment.latest).max();
-    Ok(segments.first().and_then(|first| first.made).map(|made| (made, latest.unwrap_or(made))))
+    Ok(segments.iter().filter_map(|segment| segment.made).min().map(|made| (made, latest.unwrap_or(made))))
 }
 
 /// Reads a speed: `max`, or a factor such as `10x`.

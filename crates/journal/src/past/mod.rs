@@ -10,6 +10,7 @@
 //! wait for new changes: it reports when the destination has everything, and its caller stops the pipeline.
 
 mod base;
+mod clock_steps;
 mod pages;
 mod part;
 mod recovery_point;

@@ -3,7 +3,7 @@
 //!
 //! For a time, driftless reads the log in order and stops before the first transaction that was committed after that
 //! time, like PostgreSQL's `recovery_target_time`. So commit times need not be in order. Each partition has its own
-//! stopping point.
+//! stopping point. If a clock was set back around that time, `clock_steps` says where the search begins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Checkpoint, Micros, PartitionId, Position, commit_time};
 
+use super::clock_steps::{Crossing, Placement, place};
 use super::{instant, part};
 use crate::reader::{Fetched, Reader};
 use crate::records::{JournalState, Note};
@@ -47,30 +48,42 @@ pub struct RecoveryPoint {
 /// # Errors
 /// PositionLost, when the journal begins after `bound`, or ends before the position in `bound`; Corrupt, when anything
 /// on the way there is damaged; Config, when the journal is empty, holds no commit times, or captured nothing around
-/// the time in `bound`.
+/// the time in `bound`, or when a step of a clock leaves open where that time lies.
 pub fn find_point(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64) -> Result<RecoveryPoint> {
     let at_segment = |first| Reader::at_segment(Arc::clone(disk), keys.clone(), first);
     match bound {
         Bound::Time(time) => {
+            let resolve = |crossing: &Crossing| {
+                if let Some(state) = at_segment(crossing.segment).initial_state()?.filter(|_| crossing.changes == 0) {
+                    refuse_gap(disk, crossing.segment, &JournalState { latest: crossing.before, ..state }, *time)?;
+                }
+                let found = seek(at_segment(crossing.segment), bound, 0, crossing.changes, through)?;
+                Ok(RecoveryPoint { latest: commit_time(crossing.before), ..found })
+            };
+            match place(disk, keys, *time, through)? {
+                Placement::Unaffected => {}
+                Placement::At(crossing) => return resolve(&crossing),
+                Placement::Uncertain(crossings) => return Err(uncertain(*time, crossings.iter().flat_map(resolve))),
+            }
             let all = segments(&**disk)?;
             for first in all.iter().rev() {
                 let Some(state) = at_segment(*first).initial_state()? else { continue };
                 // Read the whole segment: a search by times would skip frames without times.
                 if state.latest <= *time {
                     refuse_gap(disk, *first, &state, *time)?;
-                    return seek(at_segment(*first), bound, state.latest, through);
+                    return seek(at_segment(*first), bound, state.latest, 0, through);
                 }
             }
             let Some(first) = all.first() else { return Err(empty_journal()) };
             Err(Error::position_lost(format!("cannot find that time: the journal begins later, at frame {first}")))
         }
         Bound::Position(partition, position) => {
-            seek(Reader::at_position(Arc::clone(disk), keys.clone(), partition, position)?, bound, 0, through)
+            seek(Reader::at_position(Arc::clone(disk), keys.clone(), partition, position)?, bound, 0, 0, through)
         }
         Bound::End => {
             // The newest segment may be empty. Then use the one before it.
             for first in segments(&**disk)?.into_iter().rev().take(2) {
-                let found = seek(at_segment(first), bound, 0, through)?;
+                let found = seek(at_segment(first), bound, 0, 0, through)?;
                 if found.frame > first {
                     return Ok(found);
                 }
@@ -98,15 +111,31 @@ fn refuse_gap(disk: &Arc<dyn Disk>, first: u64, state: &JournalState, time: Micr
     )))
 }
 
+/// Returns the error for a `time` that may lie at any of `points`.
+fn uncertain(time: Micros, points: impl Iterator<Item = RecoveryPoint>) -> Error {
+    let position = |point: RecoveryPoint| {
+        let (partition, position) = point.at.iter().find(|(_, at)| **at != Position::End)?;
+        Some(format!(", or the position '{partition}{position}'"))
+    };
+    Error::config(format!(
+        "cannot find {} in the journal: a clock was set back, so it is unknown which changes came before that time; \
+         give another time{}",
+        instant(time),
+        points.filter_map(position).take(3).collect::<String>()
+    ))
+}
+
 fn empty_journal() -> Error {
     Error::config("cannot find a position in the journal: the journal is still empty")
 }
 
 /// Reads from `reader` up to the recovery point for `bound`. `latest` is the latest commit time before the point where
-/// `reader` starts. The caller passes that time because a new reader may not know it yet.
-fn seek(mut reader: Reader, bound: &Bound, latest: Micros, through: u64) -> Result<RecoveryPoint> {
+/// `reader` starts. The caller passes that time because a new reader may not know it yet. The first `earlier`
+/// changes lie before `bound`, whatever their times.
+fn seek(mut reader: Reader, bound: &Bound, latest: Micros, earlier: u64, through: u64) -> Result<RecoveryPoint> {
     let mut seeker = Seeker {
         bound,
+        earlier,
         at: Checkpoint::default(),
         stopped: BTreeSet::new(),
         open: BTreeMap::new(),
@@ -156,6 +185,8 @@ fn seek(mut reader: Reader, bound: &Bound, latest: Micros, through: u64) -> Resu
 
 struct Seeker<'b> {
     bound: &'b Bound,
+    /// How many more changes lie before `bound`, whatever their times.
+    earlier: u64,
     at: Checkpoint,
     /// The partitions whose stopping point was found.
     stopped: BTreeSet<PartitionId>,
@@ -227,7 +258,9 @@ impl Seeker<'_> {
                      record them; use positions instead",
                 ));
             }
-            if at > *time {
+            if self.earlier > 0 {
+                self.earlier -= 1;
+            } else if at > *time {
                 return Ok(self.stopped.insert(partition.clone()));
             }
             self.latest = self.latest.max(at);

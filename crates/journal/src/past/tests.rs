@@ -377,3 +377,48 @@ async fn replay_keeps_the_original_pace_or_a_multiple() {
         assert!(took >= expected, "{times}x took {took:?}");
     }
 }
+
+const MINUTE: i64 = 60_000_000;
+
+/// Writes one change at each of these minutes. The writer's clock shows the same time if it `is_shared`.
+fn stamped(minutes: &[i64], segment_bytes: u64, is_shared: bool) -> Faulty {
+    let faulty = Faulty::default();
+    let writer = open(&faulty, options(segment_bytes, None));
+    for (number, minute) in (0..).zip(minutes) {
+        let batch = put(&partition(), spot(number), number + 1, b"key", b"", minute * MINUTE);
+        writer.append(&batch, if is_shared { *minute } else { 900_000 } * MINUTE).unwrap();
+        writer.commit().unwrap();
+    }
+    faulty
+}
+
+#[test]
+fn time_around_a_clock_step_is_exact_or_refused() {
+    // For each wanted minute: how many changes lie before it, or `None` if nobody can know.
+    let check = |minutes: &[i64], wanted: &[(i64, Option<u32>)]| {
+        for (segment_bytes, is_shared) in [(1, true), (1, false), (1 << 20, true), (1 << 20, false)] {
+            let faulty = stamped(minutes, segment_bytes, is_shared);
+            for (minute, expected) in wanted {
+                let found = find_point(&disk(&faulty), &keys(None), &Bound::Time(minute * MINUTE), ALL);
+                let found = found.map(|found| found.at).map_err(|error| error.to_string().contains("set back"));
+                let case = format!("{minute} in {minutes:?}, {segment_bytes}, {is_shared}");
+                assert_eq!(found, expected.map(|number| at(spot(number))).ok_or(true), "{case}");
+            }
+        }
+    };
+    // Ahead for a while.
+    check(&[590, 600, 722, 604, 610], &[(595, Some(1)), (603, None), (605, Some(4)), (615, Some(5))]);
+    // Behind for a while.
+    check(&[470, 540, 600, 482, 604, 610], &[(500, Some(1)), (550, Some(2)), (601, None), (605, Some(5))]);
+    // Set back for good: one hour has happened twice.
+    check(&[500, 530, 560, 600, 541, 570, 605, 620], &[(510, Some(1)), (565, None), (610, Some(7))]);
+    // Ahead from the start, and once more.
+    check(&[500_000, 600, 610, 800, 620, 630], &[(599, None), (605, Some(2)), (615, None), (625, Some(5))]);
+}
+
+#[test]
+fn time_is_found_after_retention_removed_a_change_from_the_future() {
+    let faulty = stamped(&[500_000, 600, 610, 620], 1, true);
+    crate::segment::remove_segment(&faulty, 1).unwrap();
+    assert_eq!(find(&faulty, &Bound::Time(615 * MINUTE)).at, at(spot(3)));
+}

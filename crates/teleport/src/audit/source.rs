@@ -57,7 +57,7 @@ impl EventTransform {
 impl Transform for EventTransform {
     fn rows(&self, batch: &mut Batch) -> Result<()> {
         let Some(conversion) = &self.conversion else { return Ok(()) };
-        let now = jiff::Timestamp::now().as_microsecond();
+        let now = driftless_core::timing::wall_clock();
         batch.edit(|row, draft| conversion.edit(row, now, draft))
     }
 
