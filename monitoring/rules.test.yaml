@@ -50,6 +50,24 @@ tests:
           - { labels: '{alertname="ReplicaBehind", pipeline="away"}', value: 1 }
           - { labels: '{alertname="ReplicaBehind", pipeline="silent"}', value: 1 }
 
+  - name: ChangesHeld fires at once, and alone
+    interval: 1m
+    input_series:
+      - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
+      - { series: 'driftless_ready{job="driftless",instance="a",pipeline="s"}', values: '1x9 0x89' }
+      - { series: 'driftless_consistent{job="driftless",instance="a",pipeline="s"}', values: '1x9 0x89' }
+      - { series: 'driftless_lag_seconds{job="driftless",instance="a",pipeline="s"}', values: '0x9 30+60x89' }
+      - { series: 'driftless_state{job="driftless",instance="a",pipeline="s",state="held"}', values: '0x9 1x89' }
+    promql_expr_test:
+      - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="ChangesHeld"}', value: 1 }
+      - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 60m
+        exp_samples:
+          - { labels: '{alertname="ChangesHeld"}', value: 1 }
+
   - name: ReplicaIncomplete fires for a pipeline that stopped, has no answer from its source, or copies nothing any more
     interval: 1m
     input_series:

@@ -9,12 +9,13 @@
 groups:
   - name: driftless
     rules:
-      # A replica that is not ready for long is in one of the first three alerts. To allow more or less than 60 seconds,
+      # A replica that is not ready for long is in one of the first four alerts. To allow more or less than 60 seconds,
       # change all of them.
       - alert: ReplicaBehind
         expr: >
           last_over_time(driftless_lag_seconds[2m]) > 60
           unless increase(driftless_walk_rows[5m]) > 0
+          unless ignoring (state) max_over_time(driftless_state{state="held"}[2m]) == 1
         for: 2m
         labels: { severity: page }
         annotations:
@@ -41,6 +42,16 @@ groups:
             The pipeline has stopped, or cannot reach the source or the destination. Run `driftless status` on
             {{ $labels.instance }}, which names the reason.
           document: docs/troubleshooting.md
+
+      - alert: ChangesHeld
+        expr: max_over_time(driftless_state{state="held"}[2m]) == 1
+        labels: { severity: page }
+        annotations:
+          summary: The brake holds the changes of {{ $labels.pipeline }}, because they look like a disaster
+          description: >-
+            `driftless status` says what the source has lost, and when. Either fail over to the state before that with
+            `driftless promote --at TIME`, or accept the changes with `driftless resume`.
+          document: docs/brake.md
 
       - alert: ReplicaNotReady
         expr: >

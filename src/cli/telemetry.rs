@@ -142,6 +142,7 @@ fn describe() {
     );
     describe_gauge!(names::LAG_CHANGES, Unit::Count, "Changes received and not yet written; NaN if unknown");
     describe_gauge!(names::STATE, "1 for the state that the pipeline is in, 0 for the others");
+    describe_gauge!(names::VERIFY_AGE, Unit::Seconds, "Time since the replica was last found equal; NaN if never");
     describe_gauge!(names::EPOCH, "Epoch of the claim; rises with each claim of the pipeline");
     describe_gauge!(names::WALK_ROWS, Unit::Count, "Rows read by the current or latest copy or resync");
     describe_counter!(names::REPAIRED, Unit::Count, "Rows that a resync or a repair corrected");

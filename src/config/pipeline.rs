@@ -43,6 +43,8 @@ pub struct Pipeline {
     pub journal: Journal,
     /// When the brake holds changes; `None` turns it off. By default it is on for a cluster's state.
     pub brake: Option<Threshold>,
+    /// How often `run` compares all of the replica with its source. `None` also stops watching its authorities.
+    pub verify_every: Option<Duration>,
     /// Bytes of WAL that a PostgreSQL source may keep for the pipeline.
     pub max_retained: u64,
     /// What driftless may create at the source.
@@ -113,7 +115,7 @@ pub(super) fn read(section: &Section<'_>, registry: &Registry) -> Result<Pipelin
     let name = read_name(section, || default_name(&*src, &*dst))?;
     check_sides(&*src, &*dst).map_err(|mistake| mistake.at(section))?;
     let usual = Pipeline::new(&name, src, dst);
-    let pipeline = Pipeline {
+    let mut pipeline = Pipeline {
         reader: section.text("reader")?.unwrap_or(name),
         lanes: lanes(section)?,
         journal: journal(section, usual.journal)?,
@@ -130,6 +132,9 @@ pub(super) fn read(section: &Section<'_>, registry: &Registry) -> Result<Pipelin
         lag_budget: section.duration("lag_budget")?.unwrap_or(usual.lag_budget),
         ..usual
     };
+    // Others write to a test cluster, and to a destination that is shared.
+    let is_alone = pipeline.rules.profile.is_none() && (!pipeline.force || pipeline.prune);
+    pipeline.verify_every = interval(section, "verify_every", usual.verify_every.filter(|_| is_alone))?;
     pipeline.check().map_err(|mistake| mistake.at(section))?;
     Ok(pipeline)
 }
@@ -215,6 +220,7 @@ impl Pipeline {
     pub fn new(name: &str, src: Arc<dyn Settings>, dst: Arc<dyn Settings>) -> Self {
         // By default take no snapshots of a raw table: it may have any size, and its owner pays for each complete read.
         let is_expensive = src.traits().is_billed && src.layout() == Layout::Raw;
+        let is_standby = src.layout() == Layout::Cluster && !dst.is_topic();
         let journal = Journal {
             enabled: Enabled::Auto,
             max_bytes: 50 << 30,
@@ -225,7 +231,8 @@ impl Pipeline {
         };
         Self {
             name: name.to_owned(),
-            brake: (src.layout() == Layout::Cluster && !dst.is_topic()).then(Threshold::default),
+            brake: is_standby.then(Threshold::default),
+            verify_every: is_standby.then_some(Duration::from_secs(3600)),
             src,
             dst,
             shares: Vec::new(),
@@ -266,7 +273,7 @@ impl Pipeline {
                 wrong("brake", "belongs to the pipeline that applies the topic")
             }
             _ if self.brake.is_some() && self.is_audit() => {
-                wrong("brake", "is needless for audit events, whose deletes are never copied")
+                wrong("brake", "does not work for audit events, of which the replica may keep more than the source")
             }
             _ if self.parallel == 0 => wrong("parallel", "must be at least 1"),
             _ => Ok(()),
@@ -344,17 +351,22 @@ fn journal(section: &Section<'_>, mut journal: Journal) -> Result<Journal> {
     journal.enabled = keys.choice("enabled", &words)?.unwrap_or(Enabled::Auto);
     journal.max_bytes = keys.size("max_bytes", 64 << 20)?.unwrap_or(journal.max_bytes);
     journal.retain = keys.duration("retain")?.unwrap_or(journal.retain);
-    journal.snapshot_every = match keys.node("snapshot_every") {
-        Some(node) if node.is_text("never") || node.is_zero() => None,
-        None => journal.snapshot_every,
-        Some(_) => keys.duration("snapshot_every")?.filter(|every| !every.is_zero()),
-    };
+    journal.snapshot_every = interval(&keys, "snapshot_every", journal.snapshot_every)?;
     // Drop the `${…}` reference that the key came from, so that `check_journals` compares only the keys.
     journal.key = keys.text("key")?.map(|key| Secret::new(key, None));
     let old = keys.texts("old_keys")?.unwrap_or_default();
     journal.old_keys = old.into_iter().map(|key| Secret::new(key, None)).collect();
     keys.finish()?;
     Ok(journal)
+}
+
+/// Reads a duration, or `never`.
+fn interval(section: &Section<'_>, key: &'static str, usual: Option<Duration>) -> Result<Option<Duration>> {
+    Ok(match section.node(key) {
+        Some(node) if node.is_text("never") || node.is_zero() => None,
+        None => usual,
+        Some(_) => section.duration(key)?.filter(|every| !every.is_zero()),
+    })
 }
 
 fn brake(section: &Section<'_>, usual: Option<Threshold>) -> Result<Option<Threshold>> {

@@ -15,7 +15,7 @@ use crate::ops::objects::{self, ObjectRoute};
 use crate::ops::outcome::{CheckResult, Policy};
 use crate::ops::route::Route;
 use crate::ops::status::inspect;
-use crate::ops::{owner, pair, shared, standby, work};
+use crate::ops::{hold, owner, pair, shared, standby, work};
 
 /// Returns the findings about a pipeline that copies objects.
 pub(crate) async fn check_objects(config: &Config, pipeline: &ObjectPipeline) -> Vec<CheckResult> {
@@ -281,6 +281,9 @@ impl Findings {
     }
 
     async fn check_record(&mut self, route: &Route, record: &PipelineRecord) {
+        if let Ok(Some(hold)) = hold::pending(route).await {
+            self.add("dst", Level::Error, hold.to_string(), "");
+        }
         if route.pipeline.lanes != crate::config::Lanes::Auto && record.scope.lanes != route.scope.lanes {
             let what = format!(
                 "the pipeline has {} lanes, and `lanes` is now {}; `run` resyncs the replica",

@@ -33,11 +33,11 @@ use tracing::subscriber::NoSubscriber;
 use crate::config::{Config, Pipeline};
 use crate::ops::copy::copy;
 use crate::ops::local::Local;
+use crate::ops::pins;
 use crate::ops::promote::{self, Receipt};
 use crate::ops::route::Route;
 use crate::ops::scratch::Scratch;
 use crate::ops::standby::isolated;
-use crate::ops::{owner, pins};
 
 /// LIMIT: how long an auth server may take to start. It usually takes a few seconds.
 const TIMEOUT: Duration = Duration::from_secs(3 * 60);

@@ -6,10 +6,11 @@ use driftless_engine::status::StatusHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, ObjectPipeline, Pipeline};
+use crate::ops::local::Local;
 use crate::ops::objects::{ObjectRoute, once};
 use crate::ops::outcome::{CheckResult, Copied, Verified};
 use crate::ops::view::View;
-use crate::ops::{check, copy, status, verify};
+use crate::ops::{check, copy, status, verify, watch};
 
 /// How to compare both sides.
 #[derive(Clone, Copy, Debug, Default)]
@@ -98,6 +99,9 @@ impl<'c> Job<'c> {
             }
             Kind::Objects(pipeline) => Box::pin(once::verify(&self.open(pipeline)?, repair, contents)).await?,
         };
+        if verified.equal {
+            drop(std::fs::remove_file(Local::new(&self.config.state_dir, self.name()).file(watch::FOUND)));
+        }
         verified.samples.truncate(samples);
         Ok(verified)
     }

@@ -2,6 +2,7 @@
 
 pub(crate) mod capture;
 pub(crate) mod check;
+mod clock;
 pub(crate) mod control;
 pub(crate) mod copy;
 pub(crate) mod cost;
@@ -44,6 +45,7 @@ pub(crate) mod standby;
 pub(crate) mod status;
 pub(crate) mod verify;
 pub(crate) mod view;
+mod watch;
 mod work;
 
 use tokio_util::sync::CancellationToken;

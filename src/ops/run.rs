@@ -34,7 +34,7 @@ use crate::ops::route::{Followed, Route};
 use crate::ops::shared::reader;
 use crate::ops::status::inspect;
 use crate::ops::view::was_consistent;
-use crate::ops::{control, halt_on, hold, opposite, owner, pair, pins, remote_head, work};
+use crate::ops::{clock, control, halt_on, hold, opposite, owner, pair, pins, remote_head, watch, work};
 
 /// LIMIT: while a side is unreachable, driftless logs only one failed attempt out of this many, about one a minute. An
 /// outage of a day must not fill the log.
@@ -313,7 +313,7 @@ async fn run_pipeline(config: &Config, route: &mut Route, status: StatusHandle, 
         let demotion = promotion::demotion(route);
         let pipeline = Pipeline { demotion, ..work::pipeline(route, config, owner, status.clone(), halt.clone()) };
         let running = Box::pin(pair::with_warnings(route, Box::pin(pipeline.run(&mut repairs))));
-        let running = saving_progress(route, &status, running);
+        let running = saving_progress(config, route, &status, running);
         let (result, opposed) = halt_on(opposite::wait_for_opposite(route), &halt, running).await;
         let result = opposed.map_or(result, Err);
         // `promote` is waiting, and cleans up at the source itself.
@@ -333,10 +333,15 @@ async fn leave(route: &Route) {
     }
 }
 
-/// Runs `pipeline`. Every second, saves the time up to which the copy is complete; `promote` shows that time if the
-/// source is lost. A pipeline that writes to a topic also publishes its lag in the topic. A pipeline that reads a topic
-/// reads this published lag, and adds it to its own lag.
-async fn saving_progress<T>(route: &Route, status: &StatusHandle, pipeline: impl Future<Output = T>) -> T {
+/// Runs `pipeline`, and watches its replica. Every second, saves the time up to which the copy is complete; `promote`
+/// shows that time if the source is lost. A pipeline that writes to a topic also publishes its lag in the topic. A
+/// pipeline that reads a topic reads this published lag, and adds it to its own lag.
+async fn saving_progress<T>(
+    config: &Config,
+    route: &Route,
+    status: &StatusHandle,
+    pipeline: impl Future<Output = T>,
+) -> T {
     let (applied, filled) = (&route.source.topic, &route.sink.topic);
     let note = async {
         loop {
@@ -351,6 +356,8 @@ async fn saving_progress<T>(route: &Route, status: &StatusHandle, pipeline: impl
     };
     tokio::select! {
         biased;
+        // First, so that the time is saved before the pipeline acts on it.
+        never = clock::watch(route, status) => match never {},
         result = pipeline => {
             let status = status.get();
             let is_whole = status.is_settled && was_consistent(&status.frontier);
@@ -358,6 +365,7 @@ async fn saving_progress<T>(route: &Route, status: &StatusHandle, pipeline: impl
             result
         }
         never = note => never,
+        never = Box::pin(watch::watch(config, route, status)) => match never {},
     }
 }
 

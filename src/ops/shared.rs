@@ -16,6 +16,7 @@ use driftless_journal::relay::{Ack, Relay, RelaySettings, Snapshots};
 use driftless_journal::{
     Disk, Eviction, Fetched, Folder, Key, Keys, OnDamage, Options, Reader, Retention, check, past,
 };
+use driftless_teleport::filter::classes;
 
 use crate::config::{Config, Pipeline};
 use crate::ops::local::Local;
@@ -65,6 +66,7 @@ pub(crate) fn reader(
     // LIMIT: half of the memory is for batches, the other half for the buffer that waits for the disk. A growing
     // buffer may be twice as large as its contents, so the contents may take a quarter.
     let waiting_bytes = (memory / 4).clamp(1 << 20, 32 << 20);
+    let is_vital = (pipeline.src.layout() == Layout::Cluster).then_some(classes::is_authority as _);
     let settings = RelaySettings {
         name: name.to_owned(),
         names: pipeline.shares.clone(),
@@ -84,7 +86,7 @@ pub(crate) fn reader(
             age: micros(pipeline.journal.retain),
             outrun: Eviction::All,
         },
-        snapshots: pipeline.journal.snapshot_every.map(|every| Snapshots { store, every }),
+        snapshots: pipeline.journal.snapshot_every.map(|every| Snapshots { store, every, is_vital }),
         now: wall_clock,
         periods: config.timing.periods,
     };
@@ -295,7 +297,11 @@ mod tests {
         assert_eq!(memory(&file), 60, "a SQLite source is always read through the journal");
         let database = "src: { type: postgresql, conn_string: 'postgresql://h/d' }";
         let alone = format!("  - {{ name: a, {database}, {} }}\n", to("a"));
-        assert_eq!(memory(&alone), 120, "without a journal there is no reader");
+        assert_eq!(
+            memory(&alone.replace("name: a,", "name: a, journal: { enabled: false },")),
+            120,
+            "without a journal there is no reader"
+        );
         let two = format!("{alone}  - {{ name: b, reader: a, {database}, {} }}\n", to("b"));
         assert_eq!(memory(&two), 40, "both pipelines share one reader");
     }

@@ -253,7 +253,9 @@ pub(crate) fn unready(status: &Status, budget: std::time::Duration) -> Option<St
         Phase::Gap => "resyncing after a gap".to_owned(),
         Phase::CatchingUp | Phase::Following => {
             let lag = match status.lag {
-                _ if !status.stall.is_zero() => return Some(reasons(status).to_string()),
+                _ if !status.stall.is_zero() || status.difference.is_some() => {
+                    return Some(reasons(status).to_string());
+                }
                 _ if !status.consistent => return Some(because("not consistent yet", &reasons(status))),
                 None => return Some("the source's newest position is not known yet".to_owned()),
                 Some(lag) if lag > budget && !status.silence.is_zero() => return Some(reasons(status).to_string()),
@@ -276,6 +278,7 @@ pub(crate) fn reasons(status: &Status) -> Reasons {
         status.hold.clone().filter(|_| status.phase == Phase::Held).map(|hold| Reason::Held(hold.into())),
         delay.map(Reason::TopicBehind),
         backlog(status),
+        status.difference.clone().map(Reason::Differs),
         status.reason.clone(),
         status.refusal.clone().map(Reason::Refused),
         status.problem.clone().map(Reason::Problem),

@@ -101,7 +101,7 @@ fn a_capture_without_a_journal_yet_starts_at_the_sinks_checkpoint() {
         source.url(),
         sink.folder
     );
-    let site = Site::new("capture-later", &yaml);
+    let site = Site::new("capture-later", &format!("{yaml}journal: {{ enabled: false }}"));
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert!(program.stop(PATIENCE).success());

@@ -176,7 +176,11 @@ fn survives(backend: &str, harm: Harm) {
         let status = site.status();
         assert!(status["consistent"] == false && status["reason"].to_string().contains("rolled back"), "{status}");
     }
-    if !matches!(harm, Refuses | Silent | Written | BrokenFile) {
+    if matches!(harm, Empty | LostAuthority | RolledBack | Recreated) {
+        let running = site.start("run", &[]);
+        crate::brake::held(site);
+        assert!(running.stop(PATIENCE).success());
+    } else if harm == OtherCluster {
         assert_eq!(site.start("run", &[]).ended(PATIENCE).code(), Some(2), "{}", site.log());
     }
     let receipt = event(&both(&["--json", "--source-lost"], 0), "receipt");

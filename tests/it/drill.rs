@@ -134,7 +134,10 @@ fn killed_drill_leaves_no_server_and_the_next_one_removes_its_files() {
 fn a_drill_signs_restarts_and_knows_the_first_pins() {
     let folder = tempfile::tempdir().unwrap();
     let (source, sink) = (new_cluster(folder.path()), SqliteDb::at(folder.path().join("dst")));
-    let site = Site::watched("drill-more", &format!("name: drilled\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml()));
+    let site = Site::watched(
+        "drill-more",
+        &format!("name: drilled\nsrc: {}\ndst: {}\nverify_every: never", source.yaml(), sink.yaml()),
+    );
     let _running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let problem = |teleport: &Path| drill(&site, 1, teleport)["problems"].to_string();

@@ -138,7 +138,7 @@ fn a_restart_delivers_the_journal_while_the_source_is_silent() {
 
 /// Starts a pipeline from `src` into `sink`, and waits until it has caught up.
 fn following(name: &str, src: &str, sink: &SqliteDb, has_journal: bool, timing: &str) -> (Site, Running) {
-    let journal = if has_journal { "journal: { enabled: true }\n" } else { "" };
+    let journal = format!("journal: {{ enabled: {has_journal} }}\n");
     let site = Site::new(name, &format!("name: {name}\nsrc: {src}\ndst: {}\n{journal}", sink.yaml()));
     site.timing(timing);
     let running = site.start("run", &[]);

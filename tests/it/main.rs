@@ -12,8 +12,10 @@
 #![allow(clippy::unwrap_used)] // A failing test panics.
 
 mod audit;
+mod brake;
 mod capture;
 mod cli;
+mod clocks;
 mod config;
 mod disasters;
 mod drill;

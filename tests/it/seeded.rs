@@ -215,7 +215,9 @@ fn a_copy_survives_when_another_cluster_replaces_its_source() {
         SqliteDb::create(&place, held);
         let checked = site.run("check", &[]);
         assert!(checked.code == Some(1) && checked.stdout.contains(why), "{}{}", checked.stdout, checked.stderr);
-        for (verb, options) in [("run", &[][..]), ("clone", &[]), ("verify", &["--repair"])] {
+        // For the other two, `run` holds; see `disasters.rs`.
+        let run = why.contains("another").then_some(("run", &[][..]));
+        for (verb, options) in [("clone", &[][..]), ("verify", &["--repair"])].into_iter().chain(run) {
             let refused = site.run(verb, options);
             assert_eq!(refused.code, Some(2), "{verb}: {}", refused.stderr);
             assert!(refused.stderr.contains(why), "{verb}: {}", refused.stderr);
@@ -223,11 +225,15 @@ fn a_copy_survives_when_another_cluster_replaces_its_source() {
             assert_same(&copied, &sink.dump(now_us()));
         }
     }
-    // The same cluster, restored from an older backup, is followed again. Newer items are deleted from the copy.
+    // The same cluster, restored from an older backup, is followed once the operator gives up the newer items.
     std::fs::remove_dir_all(&place).unwrap();
     let older: Vec<Item> = items(200).into_iter().chain([ours]).collect();
     let source = SqliteDb::create(&place, &older);
     let running = site.start("run", &[]);
+    crate::brake::held(&site);
+    assert_same(&copied, &sink.dump(now_us()));
+    crate::promote::assert_says(&site.run("check", &[]), 1, &["the brake holds"]);
+    site.done("resume", &[]);
     site.until_caught_up(PATIENCE);
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
     assert!(running.stop(PATIENCE).success());

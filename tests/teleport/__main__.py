@@ -4,7 +4,7 @@ import unittest
 
 import sandbox
 from chart import Chart
-from failover import DynamoDb, Kafka, Rotation, Sqlite
+from failover import Brake, DynamoDb, Kafka, Rotation, Sqlite
 
 sandbox.isolate()
-unittest.main(defaultTest=[proof.__name__ for proof in (Sqlite, DynamoDb, Rotation, Kafka, Chart)], verbosity=2)
+unittest.main(defaultTest=[proof.__name__ for proof in (Sqlite, DynamoDb, Rotation, Brake, Kafka, Chart)], verbosity=2)

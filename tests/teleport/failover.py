@@ -4,6 +4,7 @@ import json
 import os
 import re
 import signal
+import sqlite3
 import time
 
 import aws
@@ -35,8 +36,9 @@ listeners=PLAINTEXT://127.0.0.1:9092,CONTROLLER://127.0.0.1:9093
 log.dirs=kafka
 """
 
-# Findings of `check` that are true here: a new table has its minimum capacity, and the capture runs elsewhere.
-EXPECTED = r"note |warning .* write units|warning capture: another process runs"
+# Findings of `check` that are true here: a new table has its minimum capacity, the capture runs elsewhere,
+# and `init` makes no keys.
+EXPECTED = r"note |warning .* write units|warning capture: another process runs|warning .* is not encrypted"
 
 # The pipe stands in for `ssh home systemctl start teleport`.
 ON_PROMOTE = """if grep -q '"live": *"src"'; then echo > start-home; fi"""
@@ -63,6 +65,8 @@ class Operator:
 
 class Failover(Sandbox):
     """The course of every proof. A subclass says where the cluster keeps its data, and how that is lost."""
+
+    which_state = "--source-lost"
 
     def test_the_cluster_fails_over_and_back(self):
         self.sessions = []
@@ -180,7 +184,7 @@ class Failover(Sandbox):
 
     def fail_over(self):
         operator = Operator()
-        promote = self.promote(operator, "--source-lost")
+        promote = self.promote(operator, self.which_state)
         operator.does("start Teleport", self.standby.start, shell(driftless(), "gate", "--wait", "-c", "clone.yaml"))
         self.arrive("failover", operator, promote, self.standby)
 
@@ -300,6 +304,50 @@ class Rotation(OnDisk):
         self.home.restart()
         self.ssh()
         super().work_at_home()
+
+
+class Brake(OnDisk):
+    """Joins, rotations and expiry do not trip the brake. A script that removes the users does."""
+
+    def rehearse(self):
+        for is_stopped in (False, True):
+            if is_stopped:
+                self.runs[0].end()
+            for phase in ("init", "update_clients", "update_servers", "standby"):
+                self.home.tctl("auth", "rotate", "--manual", "--type=user", f"--phase={phase}")
+        with sqlite3.connect(self.folder / "data/backend/sqlite.db", timeout=60) as backend:
+            backend.execute("delete from events")
+        self.replicate()
+        self.wait_for_replica()
+        self.assertIn("starting a resync", self.runs[0].err.read_text())
+        self.home.restart()
+        for name in ("alice", "olga"):
+            self.home.sign(name)
+        expires = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 60))
+        self.home.create(*({"kind": "node", "version": "v2", "metadata": {"name": f"short-{n}", "expires": expires},
+                            "spec": {"addr": "127.0.0.1:1", "hostname": f"short-{n}"}} for n in range(10_000)))
+        for count in (10_000, 0):
+            until(f"the replica has {count} nodes", lambda: self.in_replica("/nodes/default/short-%") == count, *self.runs)
+        self.home.create(*(user(f"user-{n}", "ssh") for n in range(12)))
+        self.wait_for_replica()
+
+    def in_replica(self, pattern):
+        [file] = (self.folder / "replica").rglob("sqlite.db")
+        with sqlite3.connect(file, timeout=60) as replica:
+            return replica.execute("select count(*) from kv where key like ?", [pattern]).fetchone()[0]
+
+    def lose_region(self):
+        self.users = self.home.names("users")
+        self.home.tctl("users", "rm", "alice")
+        self.home.create(lock("mallory"))
+        self.home.tctl("users", "rm", ",".join(f"user-{n}" for n in range(12)))
+        advice = until("the brake holds", lambda: re.search(r"promote --at (\S+)`", self.driftless("status").output()))
+        self.which_state = f"--at={advice[1]}"
+        super().lose_region()
+
+    def work_on_standby(self):
+        self.assertEqual([self.standby.names("users"), self.standby.names("locks")], [self.users, ["mallory"]])
+        super().work_on_standby()
 
 
 class DynamoDb(Failover):

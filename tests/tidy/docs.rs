@@ -286,7 +286,7 @@ fn each_promise_is_quoted_by_a_test() {
         .filter(|line| line.strip_prefix("| P").is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit())))
         .filter_map(|line| line[2..].split_whitespace().next())
         .collect();
-    assert_eq!(promises.len(), 12, "the README's promises are no longer found where this test looks: {promises:?}");
+    assert_eq!(promises.len(), 13, "the README's promises are no longer found where this test looks: {promises:?}");
     let mut tests = files(&["tests/it", "scripts"], "");
     // Of the product's files, only their tests count.
     for mut file in files(&["src", "crates"], ".rs") {

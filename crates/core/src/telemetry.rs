@@ -66,6 +66,8 @@ pub mod names {
     pub const REWRITTEN: &str = "driftless_rewritten_objects";
     /// 1 if `/readyz` answers 200 for the pipeline.
     pub const READY: &str = "driftless_ready";
+    /// Seconds since a comparison last found the replica equal to its source.
+    pub const VERIFY_AGE: &str = "driftless_verify_age_seconds";
     /// Seconds since the last drill that passed.
     pub const DRILL_AGE: &str = "driftless_drill_age_seconds";
 }

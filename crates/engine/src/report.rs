@@ -210,6 +210,11 @@ pub fn compared(pipeline: &str, tally: &Tally) {
     );
 }
 
+/// Reports that a repair has failed.
+pub(crate) fn not_repaired(pipeline: &str, error: &Error) {
+    tracing::warn!(pipeline, %error, "the replica could not be repaired");
+}
+
 /// Warns that a resync has kept rows that only the sink has. Another program may own them, or the source may have
 /// removed them during the gap.
 pub fn kept(pipeline: &str, kept: u64) {

@@ -117,13 +117,16 @@ pub struct Status {
     pub problem: Option<String>,
     /// The hold that the destination has recorded, until the replica has caught up after its acceptance.
     pub hold: Option<Hold>,
+    /// Set by whoever has found that the sink differs from the source. The pipeline repairs it, unless the brake trips,
+    /// and then clears this sentence.
+    pub difference: Option<String>,
 }
 
 impl Status {
     /// Returns whether the sink certainly equals a state that the source had, with nothing missing. While the source
     /// does not answer, the sink may lack changes that were never received.
     pub fn is_known_consistent(&self) -> bool {
-        self.consistent && self.silence.is_zero()
+        self.consistent && self.silence.is_zero() && self.difference.is_none()
     }
 
     /// Sets the state to `Following` if the sink is consistent (`settled`) and has all known changes, and to

@@ -214,3 +214,16 @@ fn segment_list_needs_no_key() {
     let damaged = list(&disk(&faulty)).unwrap();
     assert!(damaged[0].damage.is_some() && damaged[1].damage.is_none(), "{damaged:?}");
 }
+
+#[test]
+fn segment_from_the_future_stops_neither_rolling_nor_retention() {
+    const HOUR: i64 = 3_600_000_000;
+    let faulty = Faulty::default();
+    let writer = open(&faulty, options(1 << 20, None));
+    for (number, hour) in (0..).zip([1, 9_000, 2, 3, 4]) {
+        writer.append(&one(number), hour * HOUR).unwrap();
+        writer.commit().unwrap();
+    }
+    let retention = Retention { bytes: u64::MAX, age: HOUR, outrun: Eviction::Nothing };
+    assert_eq!(writer.retain(&retention, 4 * HOUR).unwrap().oldest, 3);
+}

@@ -9,6 +9,7 @@
 
 use driftless_core::error::Result;
 use driftless_core::model::{Micros, PartitionId, Position};
+use driftless_core::timing::went_back;
 
 use crate::codec::Snapshot;
 use crate::cursors::Cursor;
@@ -105,7 +106,7 @@ impl Writer {
         let back = self.back();
         let disk = &*back.disk;
         let horizon = now.saturating_sub(retention.age);
-        let (all, mut left) = closed(disk, self.durable())?;
+        let (all, mut left) = closed(disk, self.durable(), now)?;
         let mut snapshots = self.front().state.snapshots.clone();
         let mut readers = Cursor::all(disk)?;
         readers.retain(|reader| !reader.outrun);
@@ -116,7 +117,7 @@ impl Writer {
                 break;
             }
             snapshots.retain(|snapshot| snapshot.began >= segment.first);
-            let needed = if too_much { newest(&snapshots) } else { as_of(&snapshots, horizon) };
+            let needed = if too_much { newest(&snapshots) } else { as_of(behind(&snapshots, &readers), horizon) };
             let holders = holders(&readers, needed, segment.next);
             let outruns = too_much && retention.outrun.allows(&holders);
             if !holders.is_empty() && !outruns {
@@ -178,15 +179,16 @@ impl Writer {
 
 /// Returns the segments that retention may remove, and the size of the whole journal in bytes. A segment may be removed
 /// only if a later segment has a durable frame.
-fn closed(disk: &dyn Disk, durable: u64) -> Result<(Vec<ClosedSegment>, u64)> {
+fn closed(disk: &dyn Disk, durable: u64, now: Micros) -> Result<(Vec<ClosedSegment>, u64)> {
     let all = segments(disk)?;
     let (mut found, mut sum) = (Vec::new(), 0);
     for (index, first) in all.iter().enumerate() {
         let bytes = segment_size(disk, *first)?;
         sum += bytes;
         if let Some(next) = all.get(index + 1).filter(|next| **next <= durable) {
-            // If the next segment's head is damaged, the age of this segment is unknown. Then treat the segment as new.
-            let ended = head_of(disk, *next).ok().flatten().map_or(Micros::MAX, |head| head.made);
+            // If the next segment's head is damaged or from the future, a later one tells the least age.
+            let made = |first: &u64| Some(head_of(disk, *first).ok()??.made).filter(|made| !went_back(*made, now));
+            let ended = all[index + 1..].iter().find_map(made).unwrap_or(Micros::MAX);
             found.push(ClosedSegment { first: *first, bytes, next: *next, ended });
         }
     }
@@ -196,6 +198,13 @@ fn closed(disk: &dyn Disk, durable: u64) -> Result<(Vec<ClosedSegment>, u64)> {
 /// Returns the snapshot that a journal above its size limit keeps: the newest complete one, or else the unfinished one.
 fn newest(snapshots: &[Snapshot]) -> Option<&Snapshot> {
     snapshots.iter().rev().find(|snapshot| snapshot.ended != 0).or(snapshots.last())
+}
+
+/// Leaves out the snapshots that a reader has not passed, but never the oldest. A destination that the brake holds must
+/// be able to go back to before the damage, however long it waits.
+fn behind<'s>(snapshots: &'s [Snapshot], readers: &[Cursor]) -> &'s [Snapshot] {
+    let passed = snapshots.partition_point(|snapshot| readers.iter().all(|reader| snapshot.began <= reader.sequence));
+    snapshots.get(..passed.max(1)).unwrap_or_default()
 }
 
 /// Returns the newest snapshot that was complete at `instant`. If there is none, returns the oldest snapshot.

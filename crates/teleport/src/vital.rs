@@ -61,7 +61,7 @@ pub(crate) fn loss(key: &[u8], old: &Value, new: &Value) -> Option<String> {
 }
 
 /// A cluster's name and its authorities at one moment, with their private keys.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq)]
 pub struct Vitals(pub(crate) BTreeMap<String, Value>);
 
 impl Vitals {

@@ -118,9 +118,11 @@ pub(super) async fn catch_up(config: &Config, replicas: &mut [&mut Replica]) -> 
             goals.push((index, route, goal));
         }
         // Another number of lanes would begin a resync.
-        running
-            .pipelines
-            .extend(slices.iter().filter(|_| is_behind).map(|one| Pipeline { lanes: Lanes::Auto, ..one.clone() }));
+        running.pipelines.extend(slices.iter().filter(|_| is_behind).map(|one| Pipeline {
+            lanes: Lanes::Auto,
+            verify_every: None,
+            ..one.clone()
+        }));
     }
     let has_run = !running.pipelines.is_empty();
     let work = Pipelines::open(&Arc::new(running), &lost.iter().map(String::as_str).collect::<Vec<_>>())?;

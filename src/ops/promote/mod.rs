@@ -36,7 +36,7 @@ use crate::ops::reasons::Reasons;
 use crate::ops::route::Route;
 use crate::ops::status::Seen;
 use crate::ops::view::{State, View, was_consistent};
-use crate::ops::{direction, owner, shared, standby, status};
+use crate::ops::{direction, owner, shared, standby, status, watch};
 
 pub(crate) mod catch_up;
 mod held;
@@ -272,6 +272,9 @@ impl Observed {
             }
             receipt.warnings.extend(route.local.differences(&route.sides()).filter(|_| receipt.rewind.is_none()));
         }
+        receipt.warnings.extend(
+            route.local.read(watch::FOUND).map(|found| format!("{found}; others may have written to the replica")),
+        );
         receipt.refusals.splice(..0, refusals);
         receipt.refusals.dedup();
         Ok(())

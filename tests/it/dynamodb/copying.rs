@@ -121,6 +121,8 @@ fn postgresql_is_replicated_to_dynamodb_and_copied_back() {
     assert_exact(&boto::lines(&source.dump(now_us())), &sink.dump(now_us()));
     // The source truncates its table at once. driftless empties the destination in steps.
     source.run("truncate kv; insert into kv select ('/again/' || n)::bytea, 'x', null, gen_random_uuid() from generate_series(1, 300) n");
+    crate::brake::held(&site);
+    site.done("resume", &[]);
     site.until_caught_up(PATIENCE);
     assert_exact(&boto::lines(&source.dump(now_us())), &sink.dump(now_us()));
     assert_eq!(sink.dump(now_us()).len(), 300);

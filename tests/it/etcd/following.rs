@@ -743,7 +743,9 @@ fn another_cluster_is_resynced_only_on_request() {
     let dst = case.sink.yaml();
     // The stream keeps its name, as if its address now led to another cluster.
     case.site.configure(&format!("src: {}\ndst: {dst}\n", other.yaml()));
-    assert_eq!(case.site.start("run", &[]).ended(PATIENCE).code(), Some(2), "{}", case.site.log());
+    let program = case.site.start("run", &[]);
+    crate::brake::held(&case.site);
+    program.kill();
     assert!(case.has("/only/first") && !case.has("/only/second"));
     let program = case.site.start("run", &["--replace-copy"]);
     until("the replica is resynced", || case.has("/only/second") && !case.has("/only/first"));

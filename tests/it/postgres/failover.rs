@@ -78,13 +78,13 @@ fn streams_from_and_to_a_server_survive_its_failover() {
     });
     writer.until_caught_up(PATIENCE);
     // The source has lost a transaction that the replica has, so the operator decides.
-    assert_eq!(reads.ended(PATIENCE).code(), Some(2), "{}", reader.log());
+    crate::brake::held(&reader);
     assert_eq!(copy.query("select count(*) from kv where key = '/lost'"), "1");
     // The new timeline is still a sign when its WAL has passed the replica's position.
     standby.psql("postgres", "select pg_switch_wal()");
     standby.psql("postgres", "create table later ()");
     crate::promote::assert_says(&reader.run("verify", &["--repair"]), 2, &["it left timeline 1"]);
-    let reads = reader.start("run", &["--replace-copy"]);
+    reader.done("resume", &[]);
     reader.until("the missing slot is a gap", PATIENCE, |status| status["gaps"].as_u64() > Some(0));
     reader.until_caught_up(PATIENCE);
     assert_eq!(copy.query("select count(*) from kv where key = '/lost'"), "0", "{}", reader.log());

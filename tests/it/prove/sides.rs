@@ -189,7 +189,7 @@ impl Side {
     }
 
     /// The items that Teleport on etcd could read.
-    fn lines(&self) -> Lines {
+    pub fn lines(&self) -> Lines {
         match self {
             Self::Etcd(db, _) => db.dump(),
             Self::Dynamo(db, _) => {

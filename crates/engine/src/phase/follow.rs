@@ -3,6 +3,7 @@
 //! Runs a resync or a repair at the same time.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Batch, Checkpoint, CheckpointEntry, Hold, Op, Position, Table, WalkId};
@@ -44,6 +45,8 @@ enum Wakeup {
     /// The result of building the sink's deferred keys and indexes.
     Built(Result<()>),
     Repair(Option<RepairRequest>),
+    /// The brake's verdict on the repair of a known difference.
+    Judged(Result<Option<Hold>>),
     /// The source's current tables.
     Tables(Result<Vec<Arc<Table>>>),
 }
@@ -53,8 +56,11 @@ struct SideTasks<'p> {
     handoff: &'p Handoff,
     /// The running walk of a resync or repair.
     comparer: Option<Fut<'p, Tally>>,
-    /// The channel to the operator who requested a repair; `None` for a resync.
+    /// The channel to the operator who requested a repair; `None` if nobody has.
     requester: Option<RepairRequest>,
+    /// The brake's running check before the repair of a known difference, and when the next one may begin.
+    judging: Option<Fut<'p, Option<Hold>>>,
+    next_repair: Duration,
     /// The pending request for the head that [`Consistency::NeedsHead`] waits for.
     target: Option<Fut<'p, Checkpoint>>,
     /// The source's answer to the request in `target`.
@@ -92,6 +98,7 @@ pub(crate) async fn run(
         // still list them.
         if tasks.comparer.is_none() && matches!(tasks.consistency, Consistency::Done) {
             forget_ended(claimed)?;
+            tasks.judge_difference(claimed);
         }
         tasks.request_needed_head(claimed);
         record_consistent(claimed, &mut tasks.consistency)?;
@@ -148,6 +155,8 @@ impl<'p> SideTasks<'p> {
             handoff,
             comparer,
             requester,
+            judging: None,
+            next_repair: Duration::ZERO,
             target: None,
             answer: None,
             building: None,
@@ -159,7 +168,7 @@ impl<'p> SideTasks<'p> {
 
     /// Waits for a batch of the tail, a result of a side task, or a repair request. Cancel-safe.
     async fn next(&mut self, tail: &mut dyn Tail, repairs: &mut mpsc::Receiver<RepairRequest>) -> Result<Wakeup> {
-        let may_ask = self.requester.is_none() && !matches!(self.consistency, Consistency::Walking { .. });
+        let may_ask = self.requester.is_none() && self.comparer.is_none() && self.judging.is_none();
         tokio::select! {
             biased;
             tally = wait(&mut self.comparer) => Ok(Wakeup::Compared(tally)),
@@ -168,10 +177,24 @@ impl<'p> SideTasks<'p> {
                 (self.target, self.answer) = (None, Some(head));
                 Ok(Wakeup::Noted)
             }
+            hold = wait(&mut self.judging) => Ok(Wakeup::Judged(hold)),
             built = wait(&mut self.building) => Ok(Wakeup::Built(built)),
             tables = &mut self.tables => Ok(Wakeup::Tables(tables)),
             batch = tail.next() => Ok(Wakeup::Batch(batch?)),
             request = repairs.recv(), if may_ask => Ok(Wakeup::Repair(request)),
+        }
+    }
+
+    /// Begins the repair of a difference that the status shows. No operator has looked at it, and it may be the source
+    /// that was harmed behind its stream's back. So the brake comes first.
+    fn judge_difference(&mut self, claimed: &ClaimedLanes<'p>) {
+        let pipeline = claimed.pipeline;
+        if self.judging.is_none()
+            && pipeline.status.update(|status| status.difference.is_some())
+            && pipeline.clock.now() >= self.next_repair
+        {
+            self.next_repair = pipeline.clock.now() + pipeline.settings.timing.periods.tables;
+            self.judging = Some(hold::judge_resync(claimed));
         }
     }
 
@@ -225,12 +248,21 @@ impl<'p> SideTasks<'p> {
                 if let Consistency::Walking { generation } = self.consistency {
                     finish_resync(claimed, generation, tally, requester)?;
                     self.consistency = Consistency::NeedsHead;
-                } else if let Some(requester) = requester {
-                    if let Ok(tally) = &tally {
-                        report_comparison(claimed, tally);
+                } else {
+                    match &tally {
+                        Ok(tally) => report_comparison(claimed, tally),
+                        Err(error) => report::not_repaired(claimed.pipeline.settings.id.as_str(), error),
                     }
                     // The operator may have left; the repair itself is done.
-                    drop(requester.send(tally));
+                    drop(requester.map(|requester| requester.send(tally)));
+                }
+            }
+            Wakeup::Judged(hold) => {
+                self.judging = None;
+                match hold {
+                    Ok(None) => self.comparer = Some(Box::pin(Comparer::new(claimed, self.handoff).repair())),
+                    Ok(hold) => return Ok(hold),
+                    Err(error) => report::not_repaired(claimed.pipeline.settings.id.as_str(), &error),
                 }
             }
             Wakeup::Repair(Some(request)) => {
@@ -302,7 +334,10 @@ fn forget_ended(claimed: &mut ClaimedLanes<'_>) -> Result<()> {
 /// Reports a finished comparison and its repairs.
 fn report_comparison(claimed: &ClaimedLanes<'_>, tally: &Tally) {
     report::compared(claimed.pipeline.settings.id.as_str(), tally);
-    claimed.pipeline.status.update(|status| status.repaired += tally.repaired());
+    claimed.pipeline.status.update(|status| {
+        status.repaired += tally.repaired();
+        status.difference = None;
+    });
 }
 
 /// Reports the result of a resync's comparison. If an operator has requested the resync as a repair, also sends the

@@ -12,6 +12,7 @@ use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Acceptance, Checkpoint, CheckpointEntry, Damage, Hold, commit_time};
 use driftless_core::pages::each_row;
 use driftless_core::pool::Pool;
+use driftless_core::source::Fut;
 use driftless_core::telemetry::waits::waiting;
 use tokio::sync::mpsc;
 
@@ -169,15 +170,17 @@ pub(crate) fn on_harm(
 
 /// Reads the source, and returns a hold if a resync would destroy the replica. That is known before the first write, so
 /// the held replica is still a state that the source had.
-pub(crate) async fn judge_resync(claimed: &mut ClaimedLanes<'_>) -> Result<Option<Hold>> {
+pub(crate) fn judge_resync<'p>(claimed: &ClaimedLanes<'p>) -> Fut<'p, Option<Hold>> {
     let pipeline = claimed.pipeline;
     let removes = !claimed.foreign || pipeline.settings.permissions.prune;
-    let Some(brake) = claimed.dispatcher.brake.as_ref().filter(|brake| brake.is_armed && removes) else {
-        return Ok(None);
-    };
-    let mut removed = brake.clone();
-    waiting("the source to list its items", each_row(&*pipeline.source_store, |row| removed.strike(row))).await?;
-    Ok(brake.judge_resync(&removed).map(|damage| hold_now(pipeline, damage)))
+    let brake = claimed.dispatcher.brake.clone().filter(|brake| brake.is_armed && removes);
+    let gap_in = Some(plan::generation(std::slice::from_ref(claimed.dispatcher.routed())));
+    Box::pin(async move {
+        let Some(brake) = brake else { return Ok(None) };
+        let mut removed = brake.clone();
+        waiting("the source to list its items", each_row(&*pipeline.source_store, |row| removed.strike(row))).await?;
+        Ok(brake.judge_resync(&removed).map(|damage| Hold { gap_in, ..hold_now(pipeline, damage) }))
+    })
 }
 
 fn hold_now(pipeline: &Pipeline, damage: Damage) -> Hold {

@@ -236,8 +236,8 @@ impl Relay {
         if let Some(damage) = found.damage {
             tracing::error!(
                 damage,
-                "the journal is damaged at its end: driftless removes the damaged part, and reads those changes again \
-                 if the source still has them"
+                "the journal is damaged at its end: driftless keeps the damaged part in `*.aside` files, and reads \
+                 those changes again if the source still has them"
             );
         }
         Ok((writer, snapshot))
@@ -297,6 +297,9 @@ impl Relay {
             name: self.settings.name.clone(),
             source: Arc::clone(&self.source),
             store: Arc::clone(&settings.store),
+            is_vital: settings.is_vital,
+            disk: Arc::clone(self.disk.get()?),
+            keys: self.settings.keys.clone(),
             every: Micros::try_from(settings.every.as_micros()).unwrap_or(Micros::MAX),
             hub: Arc::clone(hub),
             requests: requests.clone(),

@@ -37,7 +37,7 @@ fn relay(source: &Numbers, disk: &Faulty, names: &[&str], store: Option<Arc<dyn 
     let settings = RelaySettings {
         retention: Retention { bytes: u64::MAX, age: Micros::MAX, outrun: Eviction::All },
         options: Box::new(|| Options { segment_bytes: 1, ..Options::new("numbers") }),
-        snapshots: store.map(|store| Snapshots { store, every: Duration::from_secs(3600) }),
+        snapshots: store.map(|store| Snapshots { is_vital: None, store, every: Duration::from_secs(3600) }),
         ..settings(disk, Ack::Sink, names)
     };
     Relay::new(Arc::new(source.clone()), settings)

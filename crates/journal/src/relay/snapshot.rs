@@ -22,10 +22,12 @@ use driftless_core::model::{Checkpoint, Micros, PartitionId, Position, Steps};
 use driftless_core::pool::Pool;
 use driftless_core::source::Source;
 use driftless_core::store::Store;
+use driftless_core::timing::went_back;
 use tokio::sync::oneshot;
 
 use super::appender::{Request, Step};
 use super::hub::Hub;
+use crate::{Disk, Fetched, Keys, Reader, snapshots};
 
 /// LIMIT: the size of a page in bytes. A large page would delay the changes that share its fsync, so a page is just
 /// large enough for efficient reading.
@@ -44,6 +46,8 @@ pub struct Snapshots {
     pub store: Arc<dyn Store>,
     /// How old the newest snapshot may become.
     pub every: Duration,
+    /// Says which keys a useful snapshot has. One without any never replaces one that has some.
+    pub is_vital: Option<fn(&[u8]) -> bool>,
 }
 
 /// Takes snapshots while a capture runs.
@@ -52,6 +56,9 @@ pub(super) struct Snapshotter {
     pub(super) source: Arc<dyn Source>,
     pub(super) store: Arc<dyn Store>,
     pub(super) every: Micros,
+    pub(super) is_vital: Option<fn(&[u8]) -> bool>,
+    pub(super) disk: Arc<dyn Disk>,
+    pub(super) keys: Keys,
     pub(super) hub: Arc<Hub>,
     pub(super) requests: Sender<Request>,
     pub(super) now: fn() -> Micros,
@@ -62,6 +69,7 @@ pub(super) struct Snapshotter {
 struct Taken {
     rows: u64,
     bytes: u64,
+    has_vital: bool,
 }
 
 /// The result of reading the pages of a snapshot.
@@ -132,10 +140,11 @@ impl Snapshotter {
 
     /// Returns the time until the next snapshot is due.
     fn due(&self) -> Duration {
-        let Some(newest) = self.hub.snapshot() else { return Duration::ZERO };
-        let left = newest.ended_at.saturating_add(self.every).saturating_sub((self.now)());
-        // If the clock was set back, the snapshot must not stay fresh forever.
-        Duration::from_micros(left.clamp(0, self.every).unsigned_abs())
+        let now = (self.now)();
+        // The age of a snapshot from the future is unknown.
+        let newest = self.hub.snapshot().filter(|newest| !went_back(newest.ended_at, now));
+        let left = newest.map_or(0, |newest| newest.ended_at.saturating_add(self.every).saturating_sub(now));
+        Duration::from_micros(left.max(0).unsigned_abs())
     }
 
     async fn attempt(&self, taken: &mut Taken, needs: u64) -> Result<()> {
@@ -145,7 +154,7 @@ impl Snapshotter {
             *taken = Taken::default();
             match self.take(taken, needs).await? {
                 Outcome::Whole(_) => {
-                    let (Taken { rows, bytes }, source) = (*taken, &self.name);
+                    let (Taken { rows, bytes, .. }, source) = (*taken, &self.name);
                     tracing::info!(source, rows, bytes, took = ?begun.elapsed(), "the journal has a new snapshot");
                     return Ok(());
                 }
@@ -192,6 +201,12 @@ impl Snapshotter {
         self.pages(frozen.as_deref().unwrap_or(&*self.store), snapshot, taken).await?;
         // End the view as soon as possible: until then, the server cannot clean up old rows.
         drop(frozen);
+        if !taken.has_vital && self.newest_has_vital().await.unwrap_or(false) {
+            return Err(Error::config(
+                "cannot take a snapshot: the source has lost its authorities; the journal keeps the last snapshot with \
+                 them",
+            ));
+        }
         if self.store.tables().await? != tables {
             return Ok(Outcome::Invalid("tables changed while driftless read them"));
         }
@@ -203,6 +218,22 @@ impl Snapshotter {
             None if self.hub.moved.get() => Outcome::Invalid(MOVED),
             None => Outcome::Whole(head),
         })
+    }
+
+    async fn newest_has_vital(&self) -> Result<bool> {
+        let (disk, keys, Some(is_vital)) = (Arc::clone(&self.disk), self.keys.clone(), self.is_vital) else {
+            return Ok(false);
+        };
+        super::blocking("read the newest snapshot", move || {
+            let Some(newest) = snapshots(&disk, &keys)?.pop() else { return Ok(false) };
+            let mut found = false;
+            Reader::at_sequence(disk, keys, newest.began)?.skip_until(newest.ended, |fetched, page| {
+                found = *fetched == Fetched::Page(newest.id) && page.rows().any(|row| is_vital(row.key));
+                found
+            })?;
+            Ok(found)
+        })
+        .await
     }
 
     async fn pages(&self, store: &dyn Store, snapshot: u64, taken: &mut Taken) -> Result<()> {
@@ -220,6 +251,8 @@ impl Snapshotter {
                 if !range.table.is_pseudo() {
                     taken.rows += batch.len() as u64;
                     taken.bytes += batch.bytes() as u64;
+                    taken.has_vital = taken.has_vital
+                        || self.is_vital.is_some_and(|is_vital| batch.rows().any(|row| is_vital(row.key)));
                 }
                 self.write_step(Step::Page(snapshot, batch)).await?;
                 driftless_core::failpoint::reach("journal-snapshot-page");

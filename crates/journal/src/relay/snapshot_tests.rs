@@ -120,7 +120,7 @@ impl Store for Shelf {
 const HOUR: std::time::Duration = std::time::Duration::from_secs(3600);
 
 fn relay(source: &Numbers, disk: &Faulty, store: Arc<dyn Store>, now: fn() -> Micros) -> Arc<Relay> {
-    let snapshots = Some(Snapshots { store, every: HOUR });
+    let snapshots = Some(Snapshots { is_vital: None, store, every: HOUR });
     Relay::new(Arc::new(source.clone()), RelaySettings { snapshots, now, ..settings(disk, Ack::Sink, &["a"]) })
 }
 
@@ -375,8 +375,11 @@ async fn gap_causes_a_new_snapshot_at_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_is_skipped_if_it_would_outrun_a_sink() {
     let (source, disk) = (Numbers::new(), Faulty::default());
-    let snapshots =
-        Some(Snapshots { store: Shelf::store(&source, false, |_| {}, Box::new(|_| Ok(true))), every: HOUR });
+    let snapshots = Some(Snapshots {
+        is_vital: None,
+        store: Shelf::store(&source, false, |_| {}, Box::new(|_| Ok(true))),
+        every: HOUR,
+    });
     let retention = Retention { bytes: 5000, age: 1_000_000, outrun: Eviction::All };
     let settings = RelaySettings { snapshots, retention, ..settings(&disk, Ack::Sink, &["a"]) };
     // An absent destination needs most of the room that the journal may use.
@@ -406,7 +409,7 @@ async fn retention_keeps_only_the_snapshots_it_needs() {
     source.write(5);
     let store = Shelf::store(&source, false, |_| {}, Box::new(|_| Ok(true)));
     let settings = RelaySettings {
-        snapshots: Some(Snapshots { store, every: HOUR }),
+        snapshots: Some(Snapshots { is_vital: None, store, every: HOUR }),
         now: || NOW.load(SeqCst),
         retention: Retention { bytes: u64::MAX, age: PERIOD + PERIOD / 2, outrun: Eviction::All },
         options: Box::new(|| Options { segment_bytes: 1, ..Options::new("numbers") }),

@@ -1,0 +1,337 @@
+//! A disaster is not replicated (P13): the brake, `resume`, `promote --at`, and the watch over the replica.
+
+mod decisions;
+
+use driftless_testkit::etcd::Release;
+use driftless_testkit::etcddb::assert_near;
+use driftless_testkit::program::{Running, Site};
+use driftless_testkit::teleport::{Item, assert_same, now_us};
+use driftless_testkit::until::{PATIENCE, until};
+use driftless_testkit::{boto, pg};
+use serde_json::{Value, json};
+
+use crate::promote::{assert_says, cluster_items, event, item, receipt};
+use crate::prove::sides::Side;
+
+const HOST: &str = "/authorities/host/example.com";
+const NAME: &str = "/cluster_configuration/name";
+const LOCK: &str = r#"{"kind":"lock"}"#;
+
+/// A cluster with twelve users, and its replica.
+struct Case {
+    site: Site,
+    source: Side,
+    sink: Side,
+    items: Vec<Item>,
+    yaml: String,
+}
+
+fn user(n: usize) -> String {
+    format!("/web/users/u{n}/params")
+}
+
+fn side(site: &Site, backend: &str, name: &str, items: Option<&[Item]>) -> Side {
+    match backend {
+        "sqlite" => Side::sqlite(&site.folder().join(name), items),
+        "postgresql" => Side::pg(pg::primary(), name, items),
+        "etcd" => Side::own_etcd(name, Release::usual(), items.unwrap_or_default()),
+        _ => Side::dynamo(boto::simulated(&json!({})), name, items),
+    }
+}
+
+impl Case {
+    fn start(name: &str, [from, to]: [&str; 2], more: &str) -> (Self, Running) {
+        let site = Site::new(name, "");
+        let items: Vec<_> = (0..12).map(|n| item(&user(n), &json!({"kind": "user"}))).chain(cluster_items()).collect();
+        let (source, sink) = (side(&site, from, name, Some(&items)), side(&site, to, &format!("{name}_dst"), None));
+        let yaml = format!("name: {name}\nsrc: {}\ndst: {}\n{more}", source.yaml(), sink.yaml());
+        site.configure(&yaml);
+        let running = site.start("run", &[]);
+        site.wait("the journal has a snapshot", PATIENCE, || site.log().contains("has a new snapshot"));
+        source.set("/roles/late", "planted-role");
+        site.until_caught_up(PATIENCE);
+        (Self { site, source, sink, items, yaml }, running)
+    }
+
+    fn sqlite(name: &str, more: &str) -> (Self, Running) {
+        Self::start(name, ["sqlite"; 2], more)
+    }
+
+    /// Returns the time, once every later change has a later one. DynamoDB's have whole seconds.
+    fn moment(&self) -> String {
+        let (now, unit) = (jiff::Timestamp::now(), if self.source.has_one_order() { 10_000 } else { 2_000_000 });
+        until("the clock moves on", || jiff::Timestamp::now().as_microsecond() > now.as_microsecond() + unit);
+        now.to_string()
+    }
+
+    /// Deletes five users, who leave the replica too, and then the others.
+    fn delete_slowly(&self) {
+        (0..5).for_each(|n| self.source.unset(&user(n)));
+        self.site.until_caught_up(PATIENCE);
+        (5..12).for_each(|n| self.source.unset(&user(n)));
+    }
+
+    fn wipe(&self) {
+        match &self.source {
+            Side::Pg(db) => drop(db.run("delete from kv")),
+            source => source.keys("/").iter().rev().for_each(|key| source.unset(key)),
+        }
+    }
+
+    fn fill(&self, items: &[Item]) {
+        fill(&self.source, items);
+    }
+
+    fn users(&self) -> usize {
+        self.sink.keys("/web/users/").len()
+    }
+
+    /// Waits until the journal has a held lock.
+    fn lock_while_held(&self) {
+        self.source.set("/locks/held", LOCK);
+        let held =
+            || event(&self.site.run("promote", &["--dry-run", "--source-lost", "--json"]), "receipt")["held"].clone();
+        self.site.wait("the journal has the lock", PATIENCE, || held()["writes"]["locks"] == 1);
+    }
+}
+
+fn fill(side: &Side, items: &[Item]) {
+    items.iter().for_each(|one| side.set(&one.key, std::str::from_utf8(one.value.as_ref().unwrap()).unwrap()));
+}
+
+/// Waits until the pipeline is held, and returns the hold.
+pub fn held(site: &Site) -> Value {
+    let status = site.until("the brake holds", PATIENCE, |status| status["state"] == "held");
+    assert!(status["consistent"] == false && status["reason"].to_string().contains("driftless resume"), "{status}");
+    status["reasons"][0]["detail"].clone()
+}
+
+fn survives(backends: [&str; 2], damage: &str) {
+    // Only a comparison shows what bypasses SQLite's events.
+    let (case, running) = Case::start(
+        &format!("{}_{damage}", backends[0]),
+        backends,
+        if (backends[0], damage) == ("sqlite", "truncate") { "verify_every: 2s" } else { "" },
+    );
+    let (Case { site, source, sink, .. }, at) = (&case, case.moment());
+    let good = side(site, "sqlite", "good", Some(&case.items));
+    good.set("/roles/late", "planted-role");
+    source.set("/roles/too-late", "planted-role");
+    source.set("/locks/newer", LOCK);
+    site.until_caught_up(PATIENCE);
+    match (damage, source) {
+        ("truncate", Side::Sqlite(db)) => db.run("delete from kv"),
+        ("truncate", Side::Pg(db)) => drop(db.run("truncate kv")),
+        ("truncate", Side::Etcd(db, _)) => drop(db.server.ctl(&["del", "--prefix", &db.prefix])),
+        ("truncate", Side::Dynamo(db, _)) => {
+            db.server.call("delete_table", &json!({"TableName": db.table}));
+            db.server.teleport(&db.table);
+            db.stream(true);
+        }
+        ("slow", _) => case.delete_slowly(),
+        ("overwrite", _) => source.keys("/").iter().rev().for_each(|key| source.set(key, "planted-ransom")),
+        ("authorities", _) => case.fill(&cluster_items()),
+        _ => case.wipe(),
+    }
+    match damage {
+        "reinstall" => case.fill(
+            &[
+                &cluster_items()[..2],
+                &[item(NAME, &json!({"spec": {"cluster_name": "example.com", "cluster_id": "new"}}))],
+            ]
+            .concat(),
+        ),
+        "dump" => case.fill(&case.items),
+        _ => {}
+    }
+    let mut locks = vec!["/locks/newer"];
+    if held(site)["gap_in"].is_null() && damage != "overwrite" {
+        case.lock_while_held();
+        locks.push("/locks/held");
+    }
+    assert!(sink.keys("/").contains(HOST), "{}", site.log());
+    let receipt = receipt(&site.run("promote", &["--at", &at, "--json"]));
+    running.ended(PATIENCE);
+    locks.iter().for_each(|lock| good.set(lock, LOCK));
+    assert_near(&good.lines(), &sink.lines(), false);
+    assert_eq!(receipt["rewind"]["kept_locks"].as_array().unwrap().len(), locks.len(), "{receipt}");
+    assert_says(&site.run("gate", &[]), 0, &["open"]);
+    for side in [source, sink] {
+        if let Side::Etcd(db, _) = side {
+            db.server.kill();
+        }
+    }
+}
+
+fn survives_all(backends: [&str; 2]) {
+    for damage in ["wipe", "truncate", "slow", "overwrite", "authorities", "reinstall", "dump"] {
+        survives(backends, damage);
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn every_damage_to_sqlite_is_undone() {
+    survives_all(["sqlite", "dynamodb"]);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn every_damage_to_postgresql_is_undone() {
+    survives_all(["postgresql", "etcd"]);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn every_damage_to_etcd_is_undone() {
+    survives_all(["etcd", "sqlite"]);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn every_damage_to_dynamodb_is_undone() {
+    survives_all(["dynamodb", "postgresql"]);
+}
+
+#[test]
+fn a_wipe_is_held_and_nothing_but_an_explicit_word_applies_it() {
+    let (case, _running) = Case::start("held_wipe", ["postgresql", "sqlite"], "");
+    let (site, before) = (&case.site, case.sink.dump(now_us()));
+    case.wipe();
+    held(site);
+    assert_says(&site.run("verify", &["--repair"]), 2, &["the brake holds"]);
+    assert_says(&site.run("resume", &[]), 2, &["promote --source-lost"]);
+    assert_says(&site.run("promote", &["--source-lost", "--accept-held"]), 2, &["would leave no cluster"]);
+    assert_says(&site.run("promote", &["--source-lost"]), 0, &["12 users", "left out"]);
+    assert_same(&before, &case.sink.dump(now_us()));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_hold_survives_a_takeover_and_resume_accepts_it_once() {
+    let (case, running) = Case::sqlite("held-takeover", "");
+    case.delete_slowly();
+    let (hold, users) = (held(&case.site), case.users());
+    running.kill();
+    assert_says(&case.site.run("clone", &[]), 2, &["the brake holds"]);
+    let other = Site::new("held-other", &case.yaml);
+    let _running = other.start("run", &["--takeover"]);
+    other.until("the other machine has read the deletes", PATIENCE, |status| {
+        status["lag_changes"] == users && status["state"] == "held"
+    });
+    assert_eq!((held(&other), case.users()), (hold, users));
+    case.site.done("resume", &[]);
+    other.until_caught_up(PATIENCE);
+    case.source.assert_in(&case.sink);
+    case.source.unset(HOST);
+    held(&other);
+    case.site.done("resume", &["--replace-copy"]);
+    other.until_caught_up(PATIENCE);
+    case.source.assert_in(&case.sink);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn promote_wants_a_choice_if_the_hold_may_be_a_false_alarm() {
+    for source in ["--servers-stopped", "--source-lost"] {
+        let (case, _running) = Case::sqlite("held-choice", "");
+        case.delete_slowly();
+        let at = format!("--at {}", held(&case.site)["before"].as_str().unwrap());
+        case.lock_while_held();
+        for options in [&[source, "--dry-run"][..], &[source]] {
+            assert_says(&case.site.run("promote", options), 2, &["1 locks", &at, "--accept-held"]);
+        }
+        case.site.done("promote", &[source, "--accept-held"]);
+        case.source.assert_in(&case.sink);
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn the_last_changes_of_a_promotion_pass_the_brake_too() {
+    let (case, running) = Case::sqlite("held-late", "");
+    running.stop(PATIENCE);
+    (0..12).for_each(|n| case.source.unset(&user(n)));
+    assert_says(&case.site.run("promote", &[]), 2, &["items in users", "--accept-held"]);
+    assert_eq!(case.users(), 12);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_resync_is_held_before_its_first_write() {
+    let (case, running) = Case::sqlite("held-resync", "");
+    running.stop(PATIENCE);
+    let (Side::Sqlite(db), before) = (&case.source, case.sink.dump(now_us())) else { panic!() };
+    case.source.set("/roles/late", "planted-other");
+    db.run("delete from kv where key like '/web/%'; delete from events");
+    let _running = case.site.start("run", &[]);
+    assert_eq!(held(&case.site)["damage"]["deletions"], json!({"class": "users", "deleted": 12, "of": 12}));
+    assert_same(&before, &case.sink.dump(now_us()));
+    case.site.done("resume", &[]);
+    case.site.until_caught_up(PATIENCE);
+    case.source.assert_in(&case.sink);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_rewind_is_resumable_and_keeps_the_gate_closed() {
+    let (case, running) = Case::sqlite("rewind", "");
+    let Case { site, source, sink, .. } = &case;
+    source.set("/bot_instance/ci/1", "generation 1");
+    source.set("/tokens/planted-token", "planted");
+    site.until_caught_up(PATIENCE);
+    let (before, at) = (sink.dump(now_us()), case.moment());
+    source.set("/bot_instance/ci/1", "generation 2");
+    [&user(3), "/tokens/planted-token"].iter().for_each(|key| source.unset(key));
+    site.until_caught_up(PATIENCE);
+    assert_says(&site.run("promote", &["--at", "1h"]), 2, &["out of range"]);
+    site.spawn_until(site.command("promote", &["--at", &at]), "resync-page", 2).kill();
+    running.ended(PATIENCE);
+    assert_says(&site.run("gate", &[]), 1, &["closed"]);
+    assert_says(&site.run("promote", &["--source-lost"]), 2, &[&format!("promote --at {at}")]);
+    let _restarted = site.start("run", &[]);
+    site.wait("the restarted process holds", PATIENCE, || site.log().contains("the brake holds"));
+    assert_says(&site.run("promote", &["--at", &at]), 0, &["user/u3, /tokens/", "bot/ci"]);
+    assert_same(&before, &sink.dump(now_us()));
+    assert!(!site.log().contains("planted") && !site.folder().join("state/rewind/rewind").exists(), "{}", site.log());
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_rewind_does_not_cross_a_rotation() {
+    let (case, _running) = Case::sqlite("rewind-rotation", "");
+    let at = case.moment();
+    let mut host: Value = serde_json::from_slice(cluster_items()[0].value.as_ref().unwrap()).unwrap();
+    host["spec"]["rotation"] = json!({"phase": "standby", "last_rotated": at});
+    case.source.set(HOST, &host.to_string());
+    case.site.until_caught_up(PATIENCE);
+    assert_says(&case.site.run("promote", &["--at", &at]), 2, &["host authority was rotated"]);
+    case.source.assert_in(&case.sink);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_snapshot_without_authorities_never_replaces_one_with_them() {
+    let (case, _running) = Case::sqlite("last-snapshot", "brake: { enabled: false }\njournal: { snapshot_every: 2s }");
+    case.wipe();
+    case.site
+        .wait("the snapshot is refused", PATIENCE, || case.site.log().contains("keeps the last snapshot with them"));
+    until("without the brake, the wipe arrives", || case.sink.keys("/").is_empty());
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn what_others_write_into_the_replica_is_repaired_and_remembered() {
+    let planted: Vec<_> = (20..40).map(|n| item(&user(n), &json!({}))).collect();
+    // Authorities need no interval.
+    for (every, tamper) in [("2s", &planted[..]), ("1h", &cluster_items()[..1]), ("1h", &[])] {
+        let (Case { site, source, sink, .. }, _running) = &Case::sqlite("watched", &format!("verify_every: {every}"));
+        fill(sink, tamper);
+        if let (Side::Sqlite(db), []) = (sink, tamper) {
+            db.run("delete from kv");
+        }
+        site.wait("the replica is repaired", PATIENCE, || sink.dump(now_us()) == source.dump(now_us()));
+        site.until_caught_up(PATIENCE);
+        assert_says(&site.run("promote", &["--dry-run"]), 0, &["others may have written to the replica"]);
+    }
+}
