@@ -73,11 +73,13 @@ pub fn is_session(text: &str) -> bool {
 }
 
 /// Returns the name in Azure of an object of [`Layout::Recordings`]: a recording has no `.tar` there.
+#[cfg(any(feature = "buckets", test))]
 pub(crate) fn in_azure(name: &str) -> &str {
     name.strip_suffix(".tar").filter(|session| !session.contains('.')).unwrap_or(name)
 }
 
 /// Converts a name in Azure back to the name in other stores. The inverse of [`in_azure`].
+#[cfg(any(feature = "buckets", test))]
 pub(crate) fn from_azure(name: &str) -> String {
     if name.contains('.') { name.to_owned() } else { format!("{name}.tar") }
 }
