@@ -89,6 +89,7 @@ fn configuration_that_others_can_change_is_refused_or_reported() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn teleport_gets_no_secret_from_the_environment() {
     let (site, ..) = cloned("isolated", &[], "");
     let teleport = site.folder().join("teleport");
