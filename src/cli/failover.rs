@@ -44,18 +44,7 @@ pub(super) async fn promote(replicator: &Replicator, options: &Promote, printer:
         }
         return Ok(Exit::Done);
     }
-    let undecided = failover.previews().find(|receipt| receipt.awaits_choice() && !accept_held).cloned();
-    if let Some(preview @ Receipt { held: Some(Held { hold, .. }), .. }) = &undecided {
-        let (shown, back) = (receipt::text(preview), hold.way_back());
-        if !std::io::stdin().is_terminal() {
-            print(preview)?;
-        } else if ask_yes_no(&back, &format!("{shown}\nPromote the state before the damage ({back})?"))? {
-            given.source_lost = true;
-            failover = replicator.prepare_failover(FailoverOptions { to, source_lost: true, at: hold.before }).await?;
-        } else {
-            given.accept_held = ask_yes_no("--accept-held", "Apply all held changes, and promote that state?")?;
-        }
-    }
+    choose_state(replicator, options, &mut failover, &mut given, print).await?;
     let confirmed = confirm(&failover, given)?;
     let promoted = failover.promote(confirmed, print).await?;
     let steps = promoted
@@ -78,6 +67,41 @@ pub(super) async fn promote(replicator: &Replicator, options: &Promote, printer:
             .try_for_each(|one| printer.event("confirmed", one, &receipt::confirmed(one)))?;
     }
     hook.map(|()| Exit::Done)
+}
+
+/// At a terminal, asks what becomes of held changes, and shows an earlier state. Elsewhere, prints what is held.
+async fn choose_state(
+    replicator: &Replicator,
+    options: &Promote,
+    failover: &mut Failover,
+    given: &mut Permissions,
+    print: impl Fn(&Receipt) -> Result<()>,
+) -> Result<()> {
+    let undecided = failover.previews().find(|receipt| receipt.awaits_choice() && !given.accept_held).cloned();
+    if let Some(preview @ Receipt { held: Some(Held { hold, .. }), .. }) = &undecided {
+        let (shown, back) = (receipt::text(preview), hold.way_back());
+        if !std::io::stdin().is_terminal() {
+            print(preview)?;
+        } else if ask_yes_no(&back, &format!("{shown}\nUse the state before the damage ({back})?"))? {
+            given.source_lost = true;
+            *failover = replicator
+                .prepare_failover(FailoverOptions { to: options.to, source_lost: true, at: hold.before })
+                .await?;
+        } else {
+            given.accept_held = ask_yes_no("--accept-held", "Apply all held changes, and promote that state?")?;
+        }
+    }
+    // The operator has not seen this state yet, and cannot choose another one afterwards.
+    if given.source_lost && !options.source_lost && std::io::stdin().is_terminal() && failover.admit(*given).is_ok() {
+        let shown: String =
+            failover.previews().filter(|one| !one.promoted && one.objects.is_none()).map(receipt::text).collect();
+        if !shown.is_empty()
+            && !ask_yes_no("--source-lost", &format!("{shown}\nPromote this state, without the source?"))?
+        {
+            return Err(Error::config("nothing was promoted, because the answer was no"));
+        }
+    }
+    Ok(())
 }
 
 /// Asks the operator to confirm that the sources are lost, and that the auth servers are stopped. Asks nothing that an

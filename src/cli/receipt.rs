@@ -47,6 +47,7 @@ pub(super) fn text(receipt: &Receipt) -> String {
         );
     }
     if let Some(Consequences { revived, kept_locks, bots }) = &receipt.rewind {
+        lines.push("  SET BACK        this is an earlier state, from the journal".to_owned());
         for (label, names, advice) in [
             ("REVIVED", revived, "; remove again what was removed on purpose"),
             ("newer locks", kept_locks, "; they are kept"),
@@ -162,7 +163,7 @@ pub(super) fn failed_back(FailedBack { pipeline, from, to, lost, .. }: &FailedBa
     }
     let unsaved: Vec<_> = lost.unsaved.iter().map(|(class, count)| format!("{count} {class}")).collect();
     if !unsaved.is_empty() {
-        text += &format!("  also replaced   {}; replaced.jsonl has their keys\n", unsaved.join(", "));
+        text += &format!("  also replaced   {}; replaced.jsonl has only their paths\n", unsaved.join(", "));
     }
     text
 }

@@ -14,7 +14,7 @@ use crate::ops::local::Local;
 use crate::ops::owner::{self};
 use crate::ops::promote::seal::{drop_slot, release};
 use crate::ops::route::Route;
-use crate::ops::{past, replaced, shared, status};
+use crate::ops::{hold, past, replaced, shared, status};
 
 /// A folder below `state_dir`: that of a pipeline to remove, or of its reader.
 struct LocalFolder<'c> {
@@ -41,6 +41,14 @@ pub(crate) async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
         route.refuse_other_sides()?;
         if status::is_running(&route).await? {
             return Err(runs(&pipeline.name));
+        }
+        if let (Ok(log), Ok(Some(_))) = (shared::Log::of(config, pipeline), hold::pending(&route).await) {
+            return Err(Error::config(format!(
+                "cannot forget {}: the brake holds it, and its journal may have the only state from before the damage; \
+ first run `promote` or `resume`, or move {} elsewhere",
+                pipeline.name,
+                log.folder.display()
+            )));
         }
         routes.push((owner::acquire_or_fail(&route.local, &format!("forget {}", pipeline.name))?, route));
     }

@@ -136,11 +136,14 @@ pub(crate) async fn resume(config: &Config) -> Result<Vec<(String, Held)>> {
         let route = Route::open(config, pipeline)?;
         let Some(hold) = edit(&route, |known| known).await? else { continue };
         let held = Box::pin(review(config, &route, hold, true)).await?;
-        admit(
-            &format!("resume {}", route.id),
-            held.loss.clone().map(|loss| Fact::DamagedSource(format!("it {loss}"))),
-            config.permissions,
-        )?;
+        let refusal = |loss| {
+            Fact::Held(format!(
+                "the source {loss}, so the replica may be the last good data; to make it the live backend, run \
+ `driftless promote {}`. Only if the source is right, add `--replace-copy`",
+                held.hold.way_back()
+            ))
+        };
+        admit(&format!("resume {}", route.id), held.loss.as_ref().map(refusal), config.permissions)?;
         all.push((route, held));
     }
     for (route, held) in &all {

@@ -432,6 +432,8 @@ mod tests {
         let at = |text: &str| text.parse::<Bound>();
         assert_eq!(at("2026-04-01T12:10:30Z").unwrap(), Bound::Time(1_775_045_430_000_000));
         assert_eq!(at("2026-04-01T14:10:30.5+02:00").unwrap(), Bound::Time(1_775_045_430_500_000));
+        assert_eq!(at("2026-04-01").unwrap(), at("2026-04-01T00:00:00Z").unwrap());
+        assert_eq!(at("2026-04-01 12:10").unwrap(), at("2026-04-01T12:10:00Z").unwrap());
         assert_eq!(at("@42").unwrap(), Bound::Position(None, Position::at("42")));
         assert_eq!(at("start").unwrap(), Bound::Position(None, Position::Start));
         let named = Bound::Position(Some(PartitionId::new("pg/1/2/slot")), Position::at("00/01").plus(3));
@@ -439,7 +441,7 @@ mod tests {
             assert_eq!(at(text).unwrap(), named);
             assert_eq!(at(&named.to_string()).unwrap(), named);
         }
-        for wrong in ["", "yesterday", "2026-04-01", "@1#x"] {
+        for wrong in ["", "yesterday", "2026-04-31", "42", "@1#x"] {
             assert_eq!(at(wrong).unwrap_err().fault(), Fault::Config, "{wrong}");
         }
     }

@@ -223,7 +223,7 @@ pub(crate) fn findings(config: &Config, pipeline: &Pipeline) -> Vec<Finding> {
     let folder = folder(config, pipeline);
     let mut found = check::check(&folder, &keys, expected);
     if pipeline.src.layout() == Layout::Cluster && pipeline.journal.key.is_none() {
-        let advice = "set `key` in `journal` to the output of `openssl rand -hex 32`, and keep that key off this disk";
+        let advice = "on a quiet day, set `key` in `journal` to `openssl rand -hex 32`; the history then begins anew";
         found.push(Finding::warning("the journal holds the cluster's private keys, and is not encrypted", advice));
     }
     if pipeline.src.traits().is_billed && expected.snapshot_every.is_some() {

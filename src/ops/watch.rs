@@ -1,8 +1,8 @@
 //! Watches a replica while `run` follows its source. The change stream shows neither what others write into the
 //! replica, nor what is written to the source behind its back.
 //!
-//! The authorities are read every few seconds, and everything is compared every `verify_every`. A difference goes into
-//! the status. That turns readiness off, and makes the engine repair the replica.
+//! The authorities are read every few seconds, and everything is compared after the start and every `verify_every`. A
+//! difference goes into the status. That turns readiness off, and makes the engine repair the replica.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -32,8 +32,7 @@ pub(super) async fn watch(config: &Config, route: &Route, status: &StatusHandle)
         let at = route.local.read(VERIFIED)?.parse::<Micros>().ok()?;
         u64::try_from(wall_clock().saturating_sub(at)).ok().map(Duration::from_micros)
     };
-    // A restart does not put the comparison off.
-    let mut due = Instant::now() + every.saturating_sub(age().unwrap_or_default());
+    let mut due = Instant::now() + every.min(route.timing.periods.first_verify);
     let (mut known, mut pause) = (None, route.timing.periods.guard);
     loop {
         gauge!(names::VERIFY_AGE, "pipeline" => route.pipeline.name.clone())

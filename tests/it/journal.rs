@@ -176,7 +176,7 @@ fn journal_show_accepts_positions_and_times_as_bounds() {
     assert_eq!(keys(&["--from", time]), expected(first..22));
     assert_eq!(keys(&["--until", time]), expected(0..last + 1));
     assert_eq!(keys(&["--from", "2096-01-01T00:00:00Z"]), expected(0..0));
-    for (wrong, said) in [("yesterday", "neither a time such as"), ("2026-04-01", "neither a time such as")] {
+    for (wrong, said) in [("yesterday", "neither a time such as"), ("2026-04-31", "neither a time such as")] {
         let finished = captured.site.run("journal show", &["--from", wrong]);
         assert_eq!(finished.code, Some(2), "{}", finished.stderr);
         assert!(finished.stderr.contains(said), "{}", finished.stderr);

@@ -278,11 +278,20 @@ fn changes_that_only_the_journal_has_are_in_the_promoted_copy() {
 }
 
 #[test]
-fn a_replica_whose_last_changes_remove_its_authorities_is_not_promoted() {
+fn last_changes_that_remove_the_authorities_are_never_promoted() {
+    for brake in [true, false] {
+        last_changes_remove_the_authorities(brake);
+    }
+}
+
+fn last_changes_remove_the_authorities(brake: bool) {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &cluster_items());
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let site = Site::new("promote-wiped", &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()));
+    let site = Site::new(
+        "promote-wiped",
+        &format!("src: {}\ndst: {}\nbrake: {{ enabled: {brake} }}", source.yaml(), sink.yaml()),
+    );
     capture_one_change(&site, |item| {
         cluster_items()
             .iter()
@@ -290,6 +299,10 @@ fn a_replica_whose_last_changes_remove_its_authorities_is_not_promoted() {
             .for_each(|one| source.delete(&one.key));
         source.put(item);
     });
+    if brake {
+        assert_says(&site.run("promote", &["--source-lost"]), 0, &["these changes are left out"]);
+        return assert_eq!(sink.query("select count(*) from kv where key like '/authorities/%'"), "2");
+    }
     let refused = site.run("promote", &["--source-lost"]);
     assert!(refused.code == Some(2) && refused.stderr.contains("after the source's last"), "{}", refused.stderr);
     assert_ne!(site.run("gate", &[]).code, Some(0));

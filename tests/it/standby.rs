@@ -63,7 +63,7 @@ fn a_standby_that_would_reset_settings_or_shorten_retention_is_found() {
             &json!({"audit_events_uri": "postgresql://u:planted-password@a/audit#retention_period=61320h"}),
         ),
     ];
-    let (site, ..) = cloned("unfit", &settings, STANDBY);
+    let (site, ..) = cloned("unfit", &settings, &format!("{STANDBY}journal: {{ key: {} }}\n", "ab".repeat(32)));
     assert_says(&site.run("check", &[]), 0, &["the standby is not checked"]);
     configure(&site, "audit_events_uri: 'postgresql://b/audit'", "cluster_name: other");
     assert_unfit(

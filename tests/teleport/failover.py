@@ -323,11 +323,19 @@ class Brake(OnDisk):
         self.home.restart()
         for name in ("alice", "olga"):
             self.home.sign(name)
-        expires = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 60))
-        self.home.create(*({"kind": "node", "version": "v2", "metadata": {"name": f"short-{n}", "expires": expires},
-                            "spec": {"addr": "127.0.0.1:1", "hostname": f"short-{n}"}} for n in range(10_000)))
+        expires = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 40))
+        self.home.create({"kind": "node", "version": "v2", "metadata": {"name": "short-0", "expires": expires},
+                          "spec": {"addr": "127.0.0.1:1", "hostname": "short-0"}})
+        # `tctl` would take minutes for the others. The auth server itself removes them all.
+        with sqlite3.connect(self.folder / "data/backend/sqlite.db", timeout=60) as backend:
+            backend.executemany("insert into kv (key, modified, expires, value) "
+                                "select key || ?, modified, expires, value "
+                                "from kv where key = '/nodes/default/short-0'", ([n] for n in range(9_999)))
+            backend.execute("insert into events (type, created, kv_key, kv_modified, kv_expires, kv_value) "
+                            "select 1, (select max(created) from events), key, modified, expires, value "
+                            "from kv where key like '/nodes/default/short-0_%'")
         for count in (10_000, 0):
-            until(f"the replica has {count} nodes", lambda: self.in_replica("/nodes/default/short-%") == count, *self.runs)
+            until(f"{count} nodes are there", lambda: self.in_replica("/nodes/default/short-%") == count, *self.runs)
         self.home.create(*(user(f"user-{n}", "ssh") for n in range(12)))
         self.wait_for_replica()
 

@@ -68,6 +68,8 @@ pub struct Periods {
     pub settle: Duration,
     /// How long `promote` watches a source for writes: 3 s.
     pub quiet: Duration,
+    /// How long after its start `run` compares a replica that nobody has watched meanwhile: 10 s.
+    pub first_verify: Duration,
 }
 
 /// How long a peer may take. After a limit, driftless gives up on the request or treats the peer as gone.
@@ -141,6 +143,7 @@ impl Default for Periods {
             rescan: seconds(1),
             settle: seconds(1),
             quiet: seconds(3),
+            first_verify: seconds(10),
         }
     }
 }
@@ -203,7 +206,7 @@ impl Limits {
 
 impl Timing {
     /// Returns every period and limit with its name in [`VARIABLE`].
-    pub fn fields(&mut self) -> [(&'static str, &mut Duration); 34] {
+    pub fn fields(&mut self) -> [(&'static str, &mut Duration); 35] {
         let Self { periods, limits } = self;
         [
             ("idle_commit", &mut periods.idle_commit),
@@ -224,6 +227,7 @@ impl Timing {
             ("rescan", &mut periods.rescan),
             ("settle", &mut periods.settle),
             ("quiet", &mut periods.quiet),
+            ("first_verify", &mut periods.first_verify),
             ("takeover", &mut limits.takeover),
             ("owner_watch", &mut limits.owner_watch),
             ("status", &mut limits.status),

@@ -182,6 +182,11 @@ fn snapshot_needed_to_restore_within_the_age_is_kept() {
     assert_eq!(done.held, []);
     assert!(done.oldest <= whole[1].began && done.removed > 0);
     assert_eq!(snapshots(&disk(&faulty), &keys(None)).unwrap(), whole[1..]);
+    // A held destination also keeps the snapshot before its position, however old that is.
+    Cursor::new("held", whole[2].began - 1, 0).write(&*disk(&faulty)).unwrap();
+    writer.retain(&Retention { age: HOUR, ..ALL }, 20 * HOUR).unwrap();
+    assert_eq!(snapshots(&disk(&faulty), &keys(None)).unwrap(), whole[1..]);
+    Cursor::remove(&*disk(&faulty), "held").unwrap();
     // The size limit takes all but the newest snapshot.
     let done = writer.retain(&Retention { bytes: 0, ..ALL }, 20 * HOUR).unwrap();
     assert_eq!(done.held.len(), 1);

@@ -42,7 +42,9 @@ impl Rewind {
     /// Notes a row of the earlier state.
     pub fn earlier(&mut self, row: Row<'_>, bodies: &dyn Bodies) {
         self.vitals.apply(row, bodies);
-        if matches!(class(row.key), Some(Class::Users | Class::Tokens)) {
+        if matches!(class(row.key), Some(Class::Users | Class::Tokens))
+            && !row.key.starts_with(b"/cluster_configuration/")
+        {
             self.credentials.insert(row.key.to_vec(), false);
         }
         if class(row.key) == Some(Class::Locks) || bot(row.key).is_some() {

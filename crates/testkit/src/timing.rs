@@ -9,8 +9,10 @@ use crate::scale;
 
 /// The timing of this run. Proofs at full size measure the product, so they get its defaults.
 pub fn timing() -> Timing {
+    // A repair would hide a change that the engine has lost.
+    let first_verify = Duration::from_secs(3_600);
     if scale::full() {
-        return Timing::default();
+        return Timing { periods: Periods { first_verify, ..Periods::default() }, ..Timing::default() };
     }
     let (millis, long, usual) = (Duration::from_millis, Duration::from_secs(60), Limits::default());
     // Shorter periods would keep an unoptimised program busy with idle work.
@@ -33,6 +35,7 @@ pub fn timing() -> Timing {
         rescan: millis(200),
         settle: millis(250),
         quiet: millis(100),
+        first_verify,
     };
     let limits = Limits {
         // A process that follows a dead owner sits these two out, so they cannot be long. A live owner shows itself

@@ -22,7 +22,7 @@ pub(crate) struct Promote {
     /// Do not use the source, whatever it answers
     #[arg(long)]
     pub source_lost: bool,
-    /// Set the replica back to this time first (2026-04-01T12:10:30Z, or an age: 1h); implies --source-lost
+    /// Set the replica back to this time first (2026-04-01T12:10:30Z, or an age: 1h); does not use the source
     #[arg(long, value_name = "TIME", value_parser = moment)]
     pub at: Option<Timestamp>,
     /// Apply the changes that the brake holds

@@ -23,13 +23,20 @@ impl Replica {
             (receipt.source, receipt.source_detail, receipt.source_used) =
                 (Source::Damaged, Some(format!("it {loss}")), false);
         }
+        let wants_earlier = receipt.held_left_out;
         receipt.held_left_out |= held.loss.is_some() || !(receipt.source_used || held.has_changes() || self.has_topic);
         let Hold { damage, applied, .. } = &held.hold;
         let back = held.hold.way_back();
         if self.earlier.is_none() && *damage == Damage::Rewind {
             receipt.refusals.insert(0, format!("{damage}; finish it with `driftless promote {back}`"));
         } else if self.earlier.is_none() && receipt.held_left_out && *applied > 0 {
-            receipt.warn(format!("up to {applied} deletions reached the replica before the brake tripped; a journal has the state before them: `{back}`"));
+            let lost = format!("up to {applied} deletions reached the replica before the brake tripped");
+            match wants_earlier {
+                true => receipt
+                    .standby_errors
+                    .push(format!("{lost}; only a machine whose journal has that time can undo them")),
+                false => receipt.warn(format!("{lost}; before a promotion, `{back}` undoes them from a journal")),
+            }
         }
         receipt.held = Some(held);
         Ok(())
@@ -85,7 +92,12 @@ pub(super) async fn earlier_state(config: &Config, slices: &[Pipeline], at: Time
         Err(error) => error.during(format!("set {} back to {at}", Slice::pipeline(&slices[0].name))),
     };
     let Some((route, hold)) = first_hold(config, slices).await? else { return Err(error) };
-    if error.fault().is_transient() || hold.damage == Damage::Rewind || hold.accepted.is_some() {
+    if hold.damage == Damage::Rewind {
+        return Err(error.with(
+            "the replica is set back in part; if no journal has that time, run `driftless forget`, and then `promote`",
+        ));
+    }
+    if error.fault().is_transient() || hold.accepted.is_some() {
         return Err(error);
     }
     let hold = Box::pin(hold::review(config, &route, hold, false)).await?.hold;

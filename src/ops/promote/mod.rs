@@ -36,7 +36,7 @@ use crate::ops::reasons::Reasons;
 use crate::ops::route::Route;
 use crate::ops::status::Seen;
 use crate::ops::view::{State, View, was_consistent};
-use crate::ops::{direction, owner, shared, standby, status, watch};
+use crate::ops::{direction, owner, pins, shared, standby, status, watch};
 
 pub(crate) mod catch_up;
 mod held;
@@ -86,7 +86,8 @@ impl Replica {
         if let Some(promotion) = promotion::read(&route).await? {
             refuse_harmed_since(&route).await?;
             let receipt = Receipt::new(&slices[0]).promoted_earlier(&promotion);
-            if at.is_some() && route.is_cluster() && !receipt.held_left_out {
+            let was_kept = receipt.held_left_out && receipt.held.as_ref().is_some_and(|held| held.hold.applied == 0);
+            if at.is_some() && route.is_cluster() && receipt.rewind.is_none() && !was_kept {
                 let why = "it is the live backend already; use `restore --at` with an empty destination";
                 return Err(Error::config(format!("cannot set {} back: {why}", receipt.pipeline)));
             }
@@ -114,6 +115,7 @@ impl Replica {
         let is_current = observed.iter().all(|one| one.view.consistent);
         let mut replica = Self { slices: slices.to_vec(), receipt, is_current, has_topic: probed.has_topic, earlier };
         replica.review_hold(config).await?;
+        check_contents(&route, &mut replica.receipt);
         let (complete, is_estimate) = match &replica.earlier {
             Some(earlier) if earlier.is_complete => (Some(earlier.at.as_microsecond()), false),
             _ if replica.receipt.source_used => (Some(wall_clock()), false),
@@ -204,6 +206,7 @@ async fn observe(
     if let Some(earlier) = earlier {
         receipt.rewind = Some(earlier.consequences.clone());
         receipt.warnings.extend(earlier.warning.clone());
+        receipt.refusals.extend(earlier.refusal.clone());
     }
     if route.is_cluster() {
         receipt.refusals.extend(receipt.contents.refusals());
@@ -254,6 +257,7 @@ impl Observed {
                 refusals.push(format!("the replica is not complete: {why}"));
             }
         }
+        let found = route.local.read(watch::FOUND);
         if is_lost {
             // Only that machine has the journal. A topic is there for all.
             if route.source.topic.is_none()
@@ -270,11 +274,14 @@ impl Observed {
                     folder.display()
                 ));
             }
-            receipt.warnings.extend(route.local.differences(&route.sides()).filter(|_| receipt.rewind.is_none()));
+            receipt.warnings.extend(
+                route
+                    .local
+                    .differences(&route.sides())
+                    .filter(|known| receipt.rewind.is_none() && Some(known) != found.as_ref()),
+            );
         }
-        receipt.warnings.extend(
-            route.local.read(watch::FOUND).map(|found| format!("{found}; others may have written to the replica")),
-        );
+        receipt.warnings.extend(found.map(|found| format!("{found}; others may have written to the replica")));
         receipt.refusals.splice(..0, refusals);
         receipt.refusals.dedup();
         Ok(())
@@ -324,6 +331,26 @@ async fn contents(route: &Route) -> Result<Contents> {
     }
     let [_, codec] = &route.codecs;
     cluster::read_with_timeout(&*route.whole_sink, &**codec, route.timing.limits.answer).await
+}
+
+/// Objects to a cluster that no source will confirm, if it is not the one that this machine knows, or looks harmed.
+fn check_contents(route: &Route, receipt: &mut Receipt) {
+    let known = pins::known(&route.local).filter(|_| !receipt.source_used).unwrap_or_default();
+    let mut replaced = receipt.contents.replaced_since(&known);
+    replaced.retain(|kind| ["host", "user"].contains(kind));
+    if !replaced.is_empty() {
+        receipt.standby_errors.push(format!(
+            "the replica has other keys than this pipeline first saw, and no rotation explains it: {}; \
+  `promote --at` takes them from the journal",
+            replaced.join(", ")
+        ));
+    }
+    let is_checked = receipt.held_left_out && receipt.contents.items.is_some();
+    for class in [Class::Roles, Class::Users].map(Class::name) {
+        if is_checked && !receipt.contents.classes.contains_key(class) {
+            receipt.warn(format!("this state has no {class}; the damage may have begun earlier"));
+        }
+    }
 }
 
 /// Adds a refusal if the pipeline's rules change items, and a warning if they leave items out.

@@ -39,6 +39,8 @@ pub(super) struct EarlierState {
     pub is_complete: bool,
     pub consequences: Consequences,
     pub warning: Option<String>,
+    /// Why a cluster must not go back to this state.
+    pub refusal: Option<String>,
     /// Its destination is the scratch backend.
     pub scratch: Route,
     _folder: Scratch,
@@ -73,18 +75,20 @@ impl EarlierState {
         }
         let scratch = Route::open(config, &fill)?;
         let ((rewind, locks), unread) = compare(config, route, &scratch, at.as_microsecond()).await?;
-        if let Some(kind) = &rewind.rotated {
-            return Err(Error::config(format!(
-                "the {kind} authority was rotated since, and agents trust its new keys; choose a later time"
-            )));
-        }
+        let refusal = rewind.rotated.as_ref().map(|kind| {
+            format!("the {kind} authority was rotated since, and agents trust its new keys; choose a later time")
+        });
         add_locks(&scratch, &locks).await?;
-        let warning = unread.map(|error| format!("newer locks may be missing: {error}"));
+        let unread = unread
+            .map(|error| error.to_string())
+            .or((!restored.later).then(|| format!("the journal has nothing after {at}, and may have stopped earlier")));
+        let warning = unread.map(|why| format!("newer locks may be missing: {why}"));
         Ok(Self {
             at,
             is_complete: restored.later,
             consequences: rewind.consequences(),
             warning,
+            refusal,
             scratch,
             _folder: folder,
         })

@@ -200,7 +200,7 @@ fn a_wipe_is_held_and_nothing_but_an_explicit_word_applies_it() {
     case.wipe();
     held(site);
     assert_says(&site.run("verify", &["--repair"]), 2, &["the brake holds"]);
-    assert_says(&site.run("resume", &[]), 2, &["promote --source-lost"]);
+    assert_says(&site.run("resume", &[]), 2, &["promote --at", "--replace-copy"]);
     assert_says(&site.run("promote", &["--source-lost", "--accept-held"]), 2, &["would leave no cluster"]);
     assert_says(&site.run("promote", &["--source-lost"]), 0, &["12 users", "left out"]);
     assert_same(&before, &case.sink.dump(now_us()));
@@ -214,11 +214,17 @@ fn a_hold_survives_a_takeover_and_resume_accepts_it_once() {
     let (hold, users) = (held(&case.site), case.users());
     running.kill();
     assert_says(&case.site.run("clone", &[]), 2, &["the brake holds"]);
+    assert_says(&case.site.run("forget", &[]), 2, &["the brake holds"]);
     let other = Site::new("held-other", &case.yaml);
     let _running = other.start("run", &["--takeover"]);
     other.until("the other machine has read the deletes", PATIENCE, |status| {
         status["lag_changes"] == users && status["state"] == "held"
     });
+    assert_says(
+        &other.run("promote", &["--at", hold["before"].as_str().unwrap()]),
+        2,
+        &["deletions reached the replica", "--force"],
+    );
     assert_eq!((held(&other), case.users()), (hold, users));
     case.site.done("resume", &[]);
     other.until_caught_up(PATIENCE);
@@ -334,4 +340,64 @@ fn what_others_write_into_the_replica_is_repaired_and_remembered() {
         site.until_caught_up(PATIENCE);
         assert_says(&site.run("promote", &["--dry-run"]), 0, &["others may have written to the replica"]);
     }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_replica_that_was_changed_while_nothing_ran_is_not_trusted() {
+    let (case, running) = Case::sqlite("unwatched", "");
+    let Case { site, source, sink, .. } = &case;
+    until("the pins are noted", || site.folder().join("state/unwatched/pins").exists());
+    running.stop(PATIENCE);
+    sink.unset(&user(1));
+    site.timing("first_verify=1s");
+    let running = site.start("run", &[]);
+    site.wait("the user is back", PATIENCE, || case.users() == 12);
+    running.stop(PATIENCE);
+    fill(sink, &cluster_items()[..1]);
+    assert_says(&site.run("promote", &["--source-lost"]), 2, &["no rotation explains it: host"]);
+    site.done("promote", &["--at", &case.moment()]);
+    source.assert_in(sink);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_terminal_offers_the_state_before_the_damage_and_shows_it_first() {
+    let (mut case, _running) = Case::sqlite("held-terminal", "");
+    case.moment();
+    case.delete_slowly();
+    held(&case.site);
+    for (answers, code) in [(r"y\nn\n", 2), (r"y\ny\n", 0)] {
+        let terminal = format!(
+            "import os, subprocess, sys; ours, its = os.openpty(); os.write(ours, b'{answers}'); \
+  sys.exit(subprocess.call(sys.argv[1:], stdin=its))"
+        );
+        case.site.start_within(vec!["python3".into(), "-c".into(), terminal]);
+        assert_says(&case.site.run("promote", &[]), code, &["REVIVED", "Promote this state"]);
+        assert_eq!(case.users() == 12, code == 0);
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn raw_tables_may_have_the_brake() {
+    let site = Site::new("held-raw", "");
+    let (source, sink) = (
+        side(&site, "postgresql", "held_raw", Some(&cluster_items())),
+        side(&site, "postgresql", "held_raw_dst", None),
+    );
+    let (src, dst) = (
+        source.yaml().replace(" }", ", layout: raw, tables: [public.kv] }"),
+        sink.yaml().replace(" }", ", layout: raw }"),
+    );
+    site.configure(&format!("name: held-raw\nsrc: {src}\ndst: {dst}\nbrake: {{ enabled: true, min_items: 2 }}"));
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    let Side::Pg(db) = &source else { panic!() };
+    db.run("delete from kv where key like '/authorities/%'");
+    assert_eq!(held(&site)["damage"]["deletions"], json!({"class": "public.kv", "deleted": 2, "of": 3}));
+    assert_eq!(sink.keys("/").len(), 3);
+    site.done("resume", &[]);
+    site.until_caught_up(PATIENCE);
+    source.assert_in(&sink);
 }

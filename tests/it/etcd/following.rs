@@ -707,7 +707,7 @@ fn leases_that_also_hold_unreadable_keys_are_read_again() {
 /// While the stream runs, the address of its only peer starts to lead to another cluster.
 #[test]
 #[ignore = "make test-long"]
-fn another_cluster_at_the_same_address_is_refused_while_running() {
+fn another_cluster_at_the_same_address_is_held_while_running() {
     let (first, second) =
         (etcd::own("replaced-1", Release::usual(), &[]), etcd::own("replaced-2", Release::usual(), &[]));
     let source = EtcdDb::create(first, "replaced", &items(30));
@@ -721,7 +721,8 @@ fn another_cluster_at_the_same_address_is_refused_while_running() {
     case.consistent();
     assert!(case.has("/only/first"));
     way.lead_to(second.port);
-    assert_eq!(program.ended(PATIENCE).code(), Some(2), "{}", case.site.log());
+    crate::brake::held(&case.site);
+    program.kill();
     assert!(case.has("/only/first") && !case.has("/only/second"));
     first.kill();
     second.kill();

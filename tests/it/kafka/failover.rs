@@ -89,3 +89,18 @@ fn promote_applies_what_only_the_topic_has() {
         running.into_iter().for_each(|applier| assert!(!applier.ended(PATIENCE).success()));
     }
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn appliers_hold_a_wipe_that_the_topic_brings() {
+    let folder = tempfile::tempdir().unwrap();
+    let (old, new, sites, _running) = chain(shared(), folder.path());
+    let before = new.dump(now_us());
+    cluster_items().iter().for_each(|one| old.delete(&one.key));
+    sites[0].wait("the total says so", PATIENCE, || {
+        sites[0].done("status", &["-p", "apply"])["pipelines"][0]["state"] == "held"
+    });
+    assert_says(&sites[0].run("resume", &[]), 2, &["--replace-copy"]);
+    sites[0].done("promote", &["--source-lost"]);
+    assert_same(&before, &new.dump(now_us()));
+}

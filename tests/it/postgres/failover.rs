@@ -83,7 +83,7 @@ fn streams_from_and_to_a_server_survive_its_failover() {
     // The new timeline is still a sign when its WAL has passed the replica's position.
     standby.psql("postgres", "select pg_switch_wal()");
     standby.psql("postgres", "create table later ()");
-    crate::promote::assert_says(&reader.run("verify", &["--repair"]), 2, &["it left timeline 1"]);
+    crate::promote::assert_says(&reader.run("check", &[]), 1, &["it left timeline 1"]);
     reader.done("resume", &[]);
     reader.until("the missing slot is a gap", PATIENCE, |status| status["gaps"].as_u64() > Some(0));
     reader.until_caught_up(PATIENCE);

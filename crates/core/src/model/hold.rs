@@ -81,7 +81,10 @@ impl fmt::Display for Damage {
 impl fmt::Display for Hold {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (since, damage, back) = (self.since, &self.damage, self.way_back());
-        write!(f, "the brake holds all changes since {since:.0}, because {damage}; to fail over to the state before ")?;
-        write!(f, "that, run `driftless promote {back}`. Only if the source is right, run `driftless resume`")
+        // Without the stream, driftless has only seen that the sides differ.
+        let doubt = if self.before.is_none() { " (unless someone has changed the replica)" } else { "" };
+        write!(f, "the brake holds all changes since {since:.0}, because {damage}{doubt}; ")?;
+        write!(f, "to fail over to the state before that, run `driftless promote {back}`. ")?;
+        write!(f, "Only if the source is right, run `driftless resume`")
     }
 }

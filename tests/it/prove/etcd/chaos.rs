@@ -79,7 +79,7 @@ impl Case {
         let source = EtcdDb::create(&members[0], "chaos", &items(200));
         let peers: Vec<String> = members.iter().map(Etcd::url).collect();
         let yaml = format!(
-            "name: chaos-{name}\nsrc: {{ type: etcd, peers: {peers:?}, prefix: {:?} }}\ndst: {}\n",
+            "name: chaos-{name}\nsrc: {{ type: etcd, peers: {peers:?}, prefix: {:?} }}\ndst: {}\n{NO_BRAKE}",
             source.prefix,
             sink.yaml()
         );
@@ -195,6 +195,9 @@ fn trial(members: &'static [Etcd], source: &EtcdDb, sink: &Sink, site: &Site, ro
         done.compactions += 1;
     }
 }
+
+/// A fifth of all changes are deletes, and others give a key a lease. In a cluster, that would be a disaster.
+const NO_BRAKE: &str = "brake: { enabled: false }";
 
 /// Creates, updates, deletes and recreates keys. Half of the puts have a lease of ten seconds to ten minutes.
 async fn write(db: &EtcdDb, peers: &[String], keys: u64, told: &AtomicBool, count: &AtomicU64) {
