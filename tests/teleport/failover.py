@@ -345,7 +345,6 @@ class Brake(OnDisk):
             return replica.execute("select count(*) from kv where key like ?", [pattern]).fetchone()[0]
 
     def lose_region(self):
-        self.users = self.home.names("users")
         self.home.tctl("users", "rm", "alice")
         self.home.create(lock("mallory"))
         self.home.tctl("users", "rm", ",".join(f"user-{n}" for n in range(12)))
@@ -354,7 +353,8 @@ class Brake(OnDisk):
         super().lose_region()
 
     def work_on_standby(self):
-        self.assertEqual([self.standby.names("users"), self.standby.names("locks")], [self.users, ["mallory"]])
+        self.assertCountEqual(self.standby.names("users"), ["alice", "ed", "olga", *(f"user-{n}" for n in range(12))])
+        self.assertEqual(self.standby.names("locks"), ["mallory"])
         super().work_on_standby()
 
 
