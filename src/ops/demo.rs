@@ -211,9 +211,9 @@ fn write(file: &Path, stop: &AtomicBool, count: &AtomicU64) -> rusqlite::Result<
         n += 1;
         let transaction = connection.transaction_with_behavior(rusqlite::TransactionBehavior::Immediate)?;
         match n % 5 {
-            // New items, removed items, and repeated updates of the same hundred items.
+            // New items, removed items (too few to trip the brake), and repeated updates of the same hundred items.
             0 => put(&transaction, &format!("/tokens/{n:08}"), n, true)?,
-            1 => delete(&transaction, &format!("/nodes/default/{:08}", n / 5))?,
+            1 => delete(&transaction, &format!("/nodes/default/{:08}", n / 5 % (ITEMS / 10)))?,
             _ => put(&transaction, &format!("/nodes/default/{:08}", ITEMS - 1 - n % 100), n, true)?,
         }
         transaction.commit()?;

@@ -138,7 +138,8 @@ fn restore_at_random_moments_matches_the_writers_log() {
     let site = Site::new("past", "");
     let yaml = |src: &str, dst: &str| {
         format!(
-            "name: past\nsrc: {src}\ndst: {dst}\njournal: {{ enabled: true, snapshot_every: {} }}\n",
+            "name: past\nsrc: {src}\ndst: {dst}\njournal: {{ enabled: true, snapshot_every: {} }}\n\
+             brake: {{ enabled: false }} # A fifth of the statements are deletes.\n",
             pick("1s", "10s")
         )
     };

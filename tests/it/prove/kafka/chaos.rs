@@ -36,7 +36,8 @@ struct Group(Vec<(Site, Option<Running>)>);
 
 impl Group {
     fn start(name: &str, src: &str, dst: &str, running: usize) -> Self {
-        let sites = (0..=running).map(|n| (n, site(name, src, dst, "")));
+        // The random deletes may take a fifth of a partition's fifty keys.
+        let sites = (0..=running).map(|n| (n, site(name, src, dst, "brake: { enabled: false }")));
         Self(
             sites
                 .map(|(n, site)| ((n < running).then(|| site.start("run", &[])), site))
