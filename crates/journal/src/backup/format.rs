@@ -1,0 +1,150 @@
+//! The names and the manifests of a backup's objects. `docs/encodings.md` describes them. Pure.
+
+use std::path::PathBuf;
+
+use driftless_core::model::{Dataset, Hold};
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+pub(super) const LOG: &str = "log/";
+pub(super) const SNAPSHOTS: &str = "snapshots/";
+const ENDING: &str = ".jsonl.zst.age";
+const TIME: &str = "%Y%m%dT%H%M%SZ";
+/// LIMIT: an object is closed once its lines have this many bytes. A few objects are in memory at a time.
+pub(super) const OBJECT_BYTES: usize = 4 << 20;
+
+/// What an object says of itself. It is authenticated, but not encrypted, and has no key or value.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Manifest {
+    /// The object's name, so that it cannot stand in for another one.
+    pub(super) name: String,
+    /// Bytes of the compressed lines.
+    pub(super) size: u64,
+    /// `None` for a part of a snapshot.
+    pub(super) entry: Option<Entry>,
+}
+
+/// The manifest of an entry.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Entry {
+    /// The id of the whole backup.
+    pub(super) backup: String,
+    pub(super) number: u64,
+    /// The number and the SHA-256 of the entry before. Numbers in between belong to foreign objects.
+    pub(super) previous: Option<(u64, String)>,
+    /// When the entry was written, by its writer's clock.
+    pub written: Timestamp,
+    /// Where the data comes from.
+    pub origin: Origin,
+    /// The id of the one cluster that the backup holds; `None` for other data.
+    pub(super) cluster: Option<String>,
+    pub(super) series: String,
+    /// Counts the entries of the series.
+    pub(super) index: u64,
+    /// The newest snapshot of the series. It is consistent at the end of the first entry that names it.
+    pub snapshot: Option<SnapshotInfo>,
+    /// Up to this time, the series has every change of the source. `None` before its first snapshot.
+    pub complete: Option<Timestamp>,
+    /// The latest commit time in this entry.
+    pub(super) latest: Option<Timestamp>,
+    /// What the brake has made of the changes so far.
+    pub brake: BrakeState,
+    /// `None` if the series has not come from a journal.
+    pub(super) resume: Option<Resume>,
+}
+
+/// The pipeline that has written an entry.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Origin {
+    /// Its name.
+    pub pipeline: String,
+    /// The `type` of its source, in whose encoding the bodies are.
+    pub backend: String,
+    /// What the source holds.
+    pub dataset: Dataset,
+    /// The threshold of its brake: the percentage, and the least number of items.
+    pub threshold: Option<(u8, u64)>,
+}
+
+/// What the brake of a pipeline has decided.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BrakeState {
+    /// All changes up to this time have passed the brake, or an operator has accepted them.
+    pub accepted: Option<Timestamp>,
+    /// A hold that no operator has accepted.
+    pub hold: Option<Hold>,
+}
+
+/// A snapshot whose parts are all written.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotInfo {
+    /// The folder of its parts.
+    pub name: String,
+    /// The earliest moment that it restores.
+    pub time: Timestamp,
+    /// Number of items.
+    pub items: u64,
+    /// Bytes of all parts.
+    pub bytes: u64,
+    pub(super) parts: usize,
+    pub(super) start: Start,
+}
+
+/// Where the changes begin that a restore applies to a snapshot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Start {
+    /// That entry has at least this number.
+    pub(super) number: u64,
+    pub(super) index: u64,
+    /// Bytes of its lines that come before.
+    pub(super) offset: usize,
+}
+
+/// The state of a writer after an entry.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Resume {
+    /// The last frame that was shipped, and the salt of its segment, which no other journal has.
+    pub(super) frame: u64,
+    pub(super) salt: String,
+    /// A digest of the recipients. A new recipient needs a new series.
+    pub(super) recipients: String,
+    /// The start of the snapshot that the journal is taking.
+    pub(super) start: Option<Start>,
+    pub(super) is_in_transaction: bool,
+    pub(super) is_at_gap: bool,
+    /// Whether the journal's last snapshot was left out, because it is not of the backup's cluster.
+    pub(super) is_refused: bool,
+}
+
+/// A file of `backup.files`.
+#[derive(Clone, PartialEq, Eq)]
+pub struct SavedFile {
+    /// Its absolute path.
+    pub path: PathBuf,
+    /// Its permission bits.
+    pub mode: u32,
+    /// Its contents, which are secret.
+    pub contents: Vec<u8>,
+}
+
+pub(super) fn entry_name(number: u64) -> String {
+    format!("{LOG}{number:012}{ENDING}")
+}
+
+pub(super) fn entry_number(name: &str) -> Option<u64> {
+    name.strip_prefix(LOG)?.strip_suffix(ENDING).filter(|digits| digits.len() == 12)?.parse().ok()
+}
+
+pub(super) fn snapshot_name(number: u64, time: Timestamp, unique: u32) -> String {
+    format!("{SNAPSHOTS}{number:012}-{}-{unique:08x}/", time.strftime(TIME))
+}
+
+/// Returns the number and the time, in whole seconds, of the snapshot whose folder is `name`.
+pub(super) fn snapshot_of(name: &str) -> Option<(u64, Timestamp)> {
+    let mut fields = name.strip_prefix(SNAPSHOTS)?.split('-');
+    Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
+}
+
+pub(super) fn part_name(snapshot: &str, index: usize) -> String {
+    format!("{snapshot}{index:06}{ENDING}")
+}

@@ -1,0 +1,123 @@
+//! Lists and verifies a backup. Both work with the recipients alone; only an identity also checks the contents.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use driftless_core::error::Result;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use jiff::Timestamp;
+use serde::Serialize;
+
+use super::fetch::Search;
+use super::format::{Entry, SnapshotInfo, entry_name, part_name, snapshot_of};
+use super::plan::Window;
+use super::repository::{HEADERS, Logged, Repository};
+
+/// A snapshot, as the bucket lists it. Its writer may not have finished it.
+#[derive(Debug, Serialize)]
+pub struct Listed {
+    /// The folder of its parts.
+    pub name: String,
+    /// Its time, rounded up to a second.
+    pub time: Timestamp,
+    /// Bytes of its parts.
+    pub bytes: u64,
+}
+
+/// What [`Repository::verify`] has found.
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    /// Number of entries.
+    pub entries: u64,
+    /// Number of snapshots.
+    pub snapshots: usize,
+    /// Whether the objects were decrypted.
+    pub decrypted: bool,
+    /// The last moment that a restore can prove.
+    pub complete: Option<Timestamp>,
+    /// A sentence for each object that is missing or damaged.
+    pub damage: Vec<String>,
+    /// A sentence for each sign of tampering that has done no harm.
+    pub warnings: Vec<String>,
+}
+
+impl Repository {
+    /// Returns the newest entry, and the snapshots, the oldest first.
+    ///
+    /// # Errors
+    /// Config, if there is no backup for these keys. Those of the bucket.
+    pub async fn list(&self) -> Result<(Entry, Vec<Listed>)> {
+        let newest = self.newest().await?.ok_or_else(|| self.empty())?;
+        let listed = stream::iter(self.parts().await?).map(|(name, parts)| async move {
+            let time = snapshot_of(&name).and_then(|(_, time)| Timestamp::from_second(time.as_second() + 1).ok());
+            let bytes = parts.iter().map(|part| part.size).sum();
+            self.header(parts[0].clone()).await.map(|header| header.and(time).map(|time| Listed { name, time, bytes }))
+        });
+        Ok((newest, listed.buffered(HEADERS).try_collect::<Vec<_>>().await?.into_iter().flatten().collect()))
+    }
+
+    /// Checks every object. What has expired at the beginning of the backup is no damage.
+    ///
+    /// # Errors
+    /// As [`Repository::list`].
+    pub async fn verify(&self) -> Result<Report> {
+        let mut search = Search::new(self, Window::default()).await?;
+        let mut report = Report { decrypted: self.keys.can_read(), ..Report::default() };
+        let (snapshots, mut damaged) = (self.verify_log(&search.id, &mut report).await?, BTreeSet::new());
+        // A writer may have added some meanwhile.
+        search.parts = self.parts().await?;
+        for (snapshot, index) in snapshots.values().flat_map(|one| (0..one.parts).map(move |index| (one, index))) {
+            let name = part_name(&snapshot.name, index);
+            let harm = match search.part(snapshot, index) {
+                None => "missing",
+                Some(object) => {
+                    report.warnings.extend(object.has_later_versions.then(|| overwritten(&name)));
+                    match self.header(object).await? {
+                        Some(header) if self.check(&header).await?.is_some() => continue,
+                        _ => "damaged",
+                    }
+                }
+            };
+            report.damage.push(format!("{name} is {harm}"));
+            damaged.insert(snapshot.name.clone());
+        }
+        (report.snapshots, search.catalog.damaged_snapshots) = (snapshots.len(), damaged);
+        search.read().await?;
+        report.complete = search.catalog.plan(Window::default()).and_then(|plan| plan.last.complete);
+        report.damage.extend(report.complete.is_none().then(|| "no snapshot can be restored".to_owned()));
+        Ok(report)
+    }
+
+    /// Checks the chain, and returns the snapshots that begin within it.
+    async fn verify_log(&self, id: &str, report: &mut Report) -> Result<BTreeMap<String, SnapshotInfo>> {
+        let (mut log, mut snapshots) = (self.entries(Some(id), self.log("")), BTreeMap::new());
+        let (mut first, mut last, mut damaged) = (None, None::<(u64, String)>, BTreeSet::new());
+        while let Some(logged) = log.try_next().await? {
+            let (entry, header, hash) = match logged {
+                Logged::Entry(entry, header, hash) => (entry, header, hash),
+                Logged::Foreign(name) => {
+                    report.warnings.push(format!("{name} is forged, destroyed, or for other recipients"));
+                    continue;
+                }
+            };
+            let (name, first) = (&header.object.name, *first.get_or_insert(entry.number));
+            report.entries += 1;
+            report.warnings.extend(header.object.has_later_versions.then(|| overwritten(name)));
+            if let Some((number, _)) = entry.previous.as_ref().filter(|_| entry.number > first && entry.previous != last)
+                && !damaged.contains(number)
+            {
+                report.damage.push(format!("{} is missing, or not what {name} continues", entry_name(*number)));
+            }
+            if hash.is_none() {
+                damaged.insert(entry.number);
+                report.damage.push(format!("{name} is damaged"));
+            }
+            last = hash.map(|hash| (entry.number, hash)).or(last);
+            snapshots.extend(entry.snapshot.filter(|one| one.start.number >= first).map(|one| (one.name.clone(), one)));
+        }
+        Ok(snapshots)
+    }
+}
+
+fn overwritten(name: &str) -> String {
+    format!("{name} was overwritten; driftless reads its oldest version")
+}

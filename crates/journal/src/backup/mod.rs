@@ -1,0 +1,35 @@
+//! Backups: the journal, shipped to a bucket as write-once objects that their writer cannot read.
+//!
+//! ```text
+//! log/000000000042.jsonl.zst.age                                     an entry: changes and files
+//! snapshots/000000000040-20260401T060008Z-5f3a9c01/000000.jsonl.zst.age    a part of a snapshot
+//! ```
+//!
+//! The *entries* form one chain: each names the hash of the one before, and a writer gets a number only by creating its
+//! object. The entries that come from one journal, without a gap, are a *series*. Series of several writers may
+//! interleave. A snapshot and the later entries of its series restore every moment that they cover.
+//!
+//! A writer keeps no state of its own: the manifest of its last entry says where it continues. A reader turns a series
+//! into a temporary journal, so everything that reads a journal also reads a backup.
+//!
+//! Start at `format` and `seal`. `ship` writes; `plan` and `fetch` read; `inspect` lists and verifies.
+
+mod fetch;
+mod format;
+mod inspect;
+mod lines;
+mod plan;
+mod repository;
+mod seal;
+mod ship;
+mod upload;
+
+pub use self::fetch::Download;
+pub use self::format::{BrakeState, Entry, Origin, SavedFile, SnapshotInfo};
+pub use self::inspect::{Listed, Report};
+pub use self::lines::Items;
+pub use self::plan::Window;
+pub use self::repository::Repository;
+pub use self::seal::Keyring;
+pub use self::ship::Shipper;
+pub use self::upload::Uploader;

@@ -1,0 +1,127 @@
+//! Chooses the snapshot and the entries that restore a period. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::Timestamp;
+
+use super::format::{Entry, SnapshotInfo};
+
+/// The period that a reader wants.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Window {
+    /// The earliest state that it needs; `None` if any snapshot will do.
+    pub since: Option<Timestamp>,
+    /// The latest one; `None` for the end of the backup.
+    pub until: Option<Timestamp>,
+}
+
+/// The authentic entries of a part of the log.
+#[derive(Default)]
+pub(super) struct Catalog {
+    pub(super) entries: BTreeMap<u64, Entry>,
+    /// The entries whose lines are useless. Their manifests still prove that they were written.
+    pub(super) damaged: BTreeSet<u64>,
+    pub(super) damaged_snapshots: BTreeSet<String>,
+}
+
+/// A snapshot, and consecutive entries of its series from its start on.
+pub(super) struct Plan<'c> {
+    pub(super) snapshot: &'c SnapshotInfo,
+    pub(super) entries: Vec<&'c Entry>,
+    /// The last of them.
+    pub(super) last: &'c Entry,
+    /// Whether other entries show that the backup once went further into the window.
+    pub(super) falls_short: bool,
+}
+
+impl Catalog {
+    /// Returns the plan that goes furthest into `window`.
+    pub(super) fn plan(&self, window: Window) -> Option<Plan<'_>> {
+        // No moment is later than the last entry, whatever an earlier writer's clock has said.
+        let end = self.entries.values().next_back()?.written.min(window.until.unwrap_or(Timestamp::MAX));
+        let reach = |entry: &Entry| entry.complete.max(entry.latest).min(Some(end));
+        let snapshots: BTreeMap<_, _> =
+            self.within(window).map(|(entry, snapshot)| (&snapshot.name, (&entry.series, snapshot))).collect();
+        let plans = snapshots.into_values().filter_map(|(series, snapshot)| self.follow(series, snapshot));
+        let furthest = |plan: &Plan<'_>| plan.entries.iter().filter_map(|entry| reach(entry)).max();
+        let best = plans.max_by_key(|plan| (furthest(plan), plan.last.number, plan.snapshot.start.index))?;
+        let reached = furthest(&best);
+        let is_cut = self.entries.values().any(|one| one.series == best.last.series && one.index > best.last.index);
+        let falls_short = (is_cut && window.until.is_none_or(|until| best.last.complete < Some(until)))
+            || self.within(window).any(|(entry, _)| reach(entry) > reached);
+        Some(Plan { falls_short, ..best })
+    }
+
+    /// Returns the entries whose snapshot is early enough for `window`.
+    pub(super) fn within(&self, window: Window) -> impl Iterator<Item = (&Entry, &SnapshotInfo)> {
+        let all = self.entries.values().filter_map(|entry| Some((entry, entry.snapshot.as_ref()?)));
+        all.filter(move |(_, snapshot)| window.since.is_none_or(|since| snapshot.time <= since))
+    }
+
+    fn follow<'c>(&'c self, series: &str, snapshot: &'c SnapshotInfo) -> Option<Plan<'c>> {
+        let mut entries = Vec::new();
+        for (number, entry) in self.entries.range(snapshot.start.number..) {
+            let is_next = entry.series == series && entry.index == snapshot.start.index + entries.len() as u64;
+            entries.extend((is_next && !self.damaged.contains(number)).then_some(entry));
+        }
+        let is_whole = entries.iter().any(|entry| entry.snapshot.as_ref() == Some(snapshot))
+            && !self.damaged_snapshots.contains(&snapshot.name);
+        is_whole.then_some(Plan { snapshot, last: entries.last()?, entries, falls_short: false })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::format::Start;
+    use super::*;
+
+    /// A letter is an entry of that series, and a capital one has a snapshot. Entry n is complete at second n.
+    fn catalog(log: &str) -> Catalog {
+        let mut catalog = Catalog::default();
+        for (number, letter) in (1..).zip(log.chars()) {
+            let (series, time) = (letter.to_lowercase().to_string(), Timestamp::from_second(number as i64).unwrap());
+            let before = catalog.entries.values().rfind(|entry| entry.series == series);
+            let index = before.map_or(0, |entry| entry.index + 1);
+            let start = Start { number, index, offset: 0 };
+            let new = SnapshotInfo { name: number.to_string(), time, start, ..SnapshotInfo::default() };
+            let snapshot = if letter.is_uppercase() { Some(new) } else { before.unwrap().snapshot.clone() };
+            let entry = Entry { number, series, index, snapshot, written: time, complete: Some(time), ..Entry::default() };
+            catalog.entries.insert(number, entry);
+        }
+        catalog
+    }
+
+    #[test]
+    fn a_plan_goes_as_far_as_the_objects_prove() {
+        let table = [
+            // The log, the harm and its place, the wanted time, and the plan.
+            ("Aaa", "", 0, None, "123"),
+            ("AaAa", "", 0, None, "34"),
+            ("AaAa", "", 0, Some(2), "1234"),
+            ("AaBa", "", 0, None, "124"),
+            ("AaaB", "", 0, None, "4"),
+            ("ABab", "", 0, None, "24"),
+            ("Aaaa", "missing", 3, None, "12 short"),
+            ("Aaaa", "missing", 3, Some(2), "12"),
+            ("Aaaa", "damaged", 4, None, "123 short"),
+            ("AaAa", "missing", 2, None, "34"),
+            ("AaAa", "snapshot", 3, None, "1234"),
+            ("AaBb", "snapshot", 3, None, "12 short"),
+            ("ABaba", "missing", 3, None, "24 short"),
+            ("Aaa", "missing", 1, None, ""),
+            ("Aaa", "", 0, Some(0), ""),
+        ];
+        for (log, harm, number, at, expected) in table {
+            let mut catalog = catalog(log);
+            catalog.entries.retain(|known, _| (harm, *known) != ("missing", number));
+            catalog.damaged.extend((harm == "damaged").then_some(number));
+            catalog.damaged_snapshots.extend((harm == "snapshot").then(|| number.to_string()));
+            let at = at.map(|second| Timestamp::from_second(second).unwrap());
+            let found = catalog.plan(Window { since: at, until: at }).map(|plan| {
+                let numbers: String = plan.entries.iter().map(|entry| entry.number.to_string()).collect();
+                numbers + if plan.falls_short { " short" } else { "" }
+            });
+            assert_eq!(found.unwrap_or_default(), expected, "{log} {harm} {number} {at:?}");
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! Lists and reads the objects of a backup. Anyone may have written them, so a name is only a hint.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+use driftless_core::error::{Error, Result};
+use driftless_objects::settings::Settings;
+use driftless_objects::store::{Object, Objects};
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+
+use super::format::{Entry, LOG, Manifest, SNAPSHOTS, entry_name, entry_number, snapshot_of};
+use super::seal::{HEADER_BYTES, Keyring, hash};
+use crate::relay::blocking;
+
+/// LIMIT: headers that are read at a time. At 100 ms, the 8 640 entries of a day take half a minute.
+pub(super) const HEADERS: usize = 32;
+/// LIMIT: whole objects that are read or written at a time.
+pub(super) const OBJECTS: usize = 3;
+/// LIMIT: entries among which a writer looks for its own. If others have written more since, it begins a new series.
+const RECENT: usize = 32;
+
+/// A backup, and the keys to it. Cheap to clone.
+#[derive(Clone)]
+pub struct Repository {
+    /// Where it is.
+    pub settings: Arc<Settings>,
+    /// Its bucket or folder.
+    pub store: Arc<dyn Objects>,
+    pub(super) keys: Arc<Keyring>,
+}
+
+/// The parts of each snapshot, by its folder.
+pub(super) type Parts = BTreeMap<String, Vec<Object>>;
+
+/// The first bytes of an authentic object.
+#[derive(Clone)]
+pub(super) struct Header {
+    pub(super) object: Object,
+    pub(super) manifest: Manifest,
+    pub(super) is_whole: bool,
+    bytes: Vec<u8>,
+}
+
+/// An object in the log.
+pub(super) enum Logged {
+    /// An entry, with its hash unless it is damaged.
+    Entry(Box<Entry>, Box<Header>, Option<String>),
+    /// The name of an object that no writer of this backup vouches for.
+    Foreign(String),
+}
+
+impl Repository {
+    /// Opens the backup at `settings`. Connects to nothing.
+    ///
+    /// # Errors
+    /// Config, if this build cannot use buckets.
+    pub fn open(mut settings: Settings, keys: Keyring) -> Result<Self> {
+        // An object has its name only once it is whole.
+        settings.timing.periods.settle = Duration::ZERO;
+        Ok(Self { store: driftless_objects::open(&settings)?, settings: Arc::new(settings), keys: Arc::new(keys) })
+    }
+
+    pub(super) async fn parts(&self) -> Result<Parts> {
+        let (mut parts, mut listing) = (Parts::new(), self.store.list(SNAPSHOTS, ""));
+        while let Some(object) = listing.try_next().await? {
+            let folder = object.name.trim_end_matches(|c| c != '/');
+            parts.entry(folder.to_owned()).or_default().push(object);
+        }
+        Ok(parts)
+    }
+
+    /// Lists the log after the name `after`, which is from [`before`].
+    pub(super) fn log<'a>(&'a self, after: &'a str) -> BoxStream<'a, Result<Object>> {
+        self.store.list(LOG, after).try_filter(move |one| ready(*one.name > *after && entry_number(&one.name).is_some())).boxed()
+    }
+
+    /// Reads the header of an object; `None` if the object is foreign.
+    pub(super) async fn header(&self, object: Object) -> Result<Option<Header>> {
+        if object.is_unreadable {
+            return Ok(None);
+        }
+        let bytes = self.store.read(&object, 0..object.size.min(HEADER_BYTES)).await?.to_vec();
+        let found = self.keys.manifest(&bytes)?.filter(|(manifest, _)| manifest.name == object.name);
+        Ok(found.map(|(manifest, size)| Header { is_whole: size == object.size, object, manifest, bytes }))
+    }
+
+    /// Reads the rest of an object, and calls `work` with all its bytes. `None` if it has the wrong size.
+    pub(super) async fn read<T: Send + 'static>(
+        &self,
+        Header { object, bytes, is_whole, .. }: &Header,
+        work: impl FnOnce(&Keyring, &[u8]) -> Option<T> + Send + 'static,
+    ) -> Result<Option<T>> {
+        if !is_whole {
+            return Ok(None);
+        }
+        let all = [&bytes[..], &self.store.read(object, bytes.len() as u64..object.size).await?].concat();
+        let keys = Arc::clone(&self.keys);
+        blocking("read the backup", move || Ok(work(&keys, &all))).await
+    }
+
+    /// Checks an object as far as the keys allow, and returns its hash; `None` if it is damaged.
+    pub(super) async fn check(&self, header: &Header) -> Result<Option<String>> {
+        self.read(header, |keys, all| (!keys.can_read() || keys.open(all).is_some()).then(|| hash(all))).await
+    }
+
+    /// Reads and checks objects of the log, in their order. With an `id`, entries of other backups are foreign.
+    pub(super) fn entries<'a>(
+        &'a self,
+        id: Option<&'a str>,
+        objects: BoxStream<'a, Result<Object>>,
+    ) -> BoxStream<'a, Result<Logged>> {
+        let header = move |object: Object| async move { Ok((object.name.clone(), self.header(object).await?)) };
+        let check = move |(name, mut header): (String, Option<Header>)| async move {
+            let entry = header.as_mut().and_then(|header| header.manifest.entry.take());
+            let Some((entry, header)) = entry.filter(|entry| id.is_none_or(|id| id == entry.backup)).zip(header) else {
+                return Ok(Logged::Foreign(name));
+            };
+            let hash = self.check(&header).await?;
+            Ok(Logged::Entry(entry.into(), header.into(), hash))
+        };
+        objects.map_ok(header).try_buffered(HEADERS).map_ok(check).try_buffered(OBJECTS).boxed()
+    }
+
+    /// Returns the id of the backup, from its oldest entry for these keys; `None` if the log is empty.
+    ///
+    /// # Errors
+    /// Config, if the log has entries, and none for these keys.
+    pub(super) async fn id(&self, parts: &Parts) -> Result<Option<String>> {
+        let mut is_empty = true;
+        for after in starts(parts).into_iter().map(before) {
+            let mut first = self.entries(None, self.log(&after).take(4).boxed());
+            while let Some(logged) = first.try_next().await? {
+                is_empty = false;
+                if let Logged::Entry(entry, ..) = logged {
+                    return Ok(Some(entry.backup));
+                }
+            }
+        }
+        let why = match self.keys.can_read() {
+            _ if is_empty => return Ok(None),
+            true => "it was not written for this identity; use that of one of its `recipients`",
+            false => "it was written for other `recipients`; keep one of those in the list, or choose another `uri`",
+        };
+        Err(Error::config(format!("cannot open the backup in {}: {why}", self.settings)))
+    }
+
+    /// Returns the last undamaged entries with their hashes, the newest first.
+    pub(super) async fn recent(&self, parts: &Parts) -> Result<Vec<(Entry, String)>> {
+        let (mut found, Some(id)) = (Vec::new(), self.id(parts).await?) else { return Ok(Vec::new()) };
+        let mut end = u64::MAX;
+        for start in starts(parts).into_iter().rev() {
+            let after = before(start);
+            let objects: Vec<_> = self.log_until(&after, std::mem::replace(&mut end, start)).try_collect().await?;
+            let mut entries = self.entries(Some(&id), stream::iter(objects.into_iter().rev().map(Ok)).boxed());
+            while let Some(logged) = entries.try_next().await? {
+                if let Logged::Entry(entry, _, Some(hash)) = logged {
+                    found.push((*entry, hash));
+                }
+                if found.len() == RECENT {
+                    return Ok(found);
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Lists the log like [`Repository::log`], and stops before the number `end`.
+    pub(super) fn log_until<'a>(&'a self, after: &'a str, end: u64) -> BoxStream<'a, Result<Object>> {
+        self.log(after).try_take_while(move |object| ready(Ok(entry_number(&object.name) < Some(end)))).boxed()
+    }
+
+    /// Returns the newest entry that has a snapshot; `None` if there is none.
+    ///
+    /// # Errors
+    /// Config, if the backup is for other keys. Those of the bucket.
+    pub async fn newest(&self) -> Result<Option<Entry>> {
+        let recent = self.recent(&self.parts().await?).await?;
+        Ok(recent.into_iter().map(|(entry, _)| entry).find(|entry| entry.snapshot.is_some()))
+    }
+
+    pub(super) fn empty(&self) -> Error {
+        Error::config(format!("cannot find a backup in {}; give the `uri` of `backup` as the pipeline had it", self.settings))
+    }
+}
+
+/// Returns the name after which a listing begins with the entry `number`.
+pub(super) fn before(number: u64) -> String {
+    if number > 1 { entry_name(number - 1) } else { String::new() }
+}
+
+/// Returns the numbers at which the log and the snapshots begin. They spare a reader the listing of the whole log.
+fn starts(parts: &Parts) -> BTreeSet<u64> {
+    parts.keys().filter_map(|name| Some(snapshot_of(name)?.0)).chain([1]).collect()
+}

@@ -1,0 +1,147 @@
+//! Turns lines into an object, and back: zstd inside a standard age file (<https://age-encryption.org/v1>).
+//!
+//! age does not say who wrote a file, but only someone who knows a recipient can write to it, and a file does not show
+//! its recipients. So the recipients are secrets here. The manifest is one more stanza of the header, which other
+//! clients skip, with an HMAC for each recipient. A writer can thus trust the manifests of objects that it cannot read.
+
+use std::cell::Cell;
+use std::collections::HashSet;
+use std::io::{self, Write as _};
+
+use age::secrecy::ExposeSecret as _;
+use age::{DecryptError, Decryptor, EncryptError, Encryptor, x25519};
+use age_core::format::{FileKey, Stanza};
+use aws_lc_rs::{digest, hmac};
+use driftless_core::error::{Error, Result};
+use driftless_core::yaml::Secret;
+
+use super::format::Manifest;
+
+/// The tag of the manifest's stanza. Its first argument is the version of the format.
+const TAG: &str = "driftless";
+const VERSION: &str = "1";
+/// LIMIT: bytes of a header. A manifest takes 2 KiB, and each recipient 170 bytes.
+pub(super) const HEADER_BYTES: u64 = 16 << 10;
+/// LIMIT: recipients that fit into a header.
+const RECIPIENTS_MAX: usize = 32;
+
+/// The recipients of a backup, and for a reader their identities.
+#[derive(Clone)]
+pub struct Keyring {
+    recipients: Vec<x25519::Recipient>,
+    identities: Vec<x25519::Identity>,
+}
+
+impl std::fmt::Debug for Keyring {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Keyring").finish_non_exhaustive()
+    }
+}
+
+impl Keyring {
+    /// Generates a new identity, and returns it with its recipient.
+    pub fn generate() -> (Secret, Secret) {
+        let identity = x25519::Identity::generate();
+        let text = identity.to_string().expose_secret().to_owned();
+        (Secret::new(text, None), Secret::new(identity.to_public().to_string(), None))
+    }
+
+    /// Returns the keys of a writer; `None` unless there are 1 to 32 X25519 recipients (`age1…`).
+    pub fn of_recipients(texts: &[String]) -> Option<Self> {
+        let recipients = texts.iter().map(|text| text.trim().parse().ok()).collect::<Option<_>>()?;
+        (1..=RECIPIENTS_MAX).contains(&texts.len()).then_some(Self { recipients, identities: Vec::new() })
+    }
+
+    /// Returns the keys of a reader; `None` unless a line of `file` is an X25519 identity (`AGE-SECRET-KEY-1…`).
+    pub fn of_identities(file: &str) -> Option<Self> {
+        let identities: Vec<x25519::Identity> = file.lines().filter_map(|line| line.trim().parse().ok()).collect();
+        let recipients = identities.iter().map(x25519::Identity::to_public).collect();
+        (!identities.is_empty()).then_some(Self { recipients, identities })
+    }
+
+    /// Whether these keys decrypt.
+    pub fn can_read(&self) -> bool {
+        !self.identities.is_empty()
+    }
+
+    /// Returns a text that changes with the recipients, and does not show them.
+    pub(super) fn digest(&self) -> String {
+        hash(self.signatures(b"recipients").collect::<String>().as_bytes())
+    }
+
+    fn keys(&self) -> impl Iterator<Item = hmac::Key> {
+        let key = |recipient| hmac::Key::new(hmac::HMAC_SHA256, format!("driftless backup {recipient}").as_bytes());
+        self.recipients.iter().map(key)
+    }
+
+    fn signatures(&self, text: &[u8]) -> impl Iterator<Item = String> {
+        self.keys().map(|key| hex::encode(hmac::sign(&key, text)))
+    }
+
+    /// Returns the bytes of the object `name`.
+    pub(super) fn seal(&self, name: &str, entry: Option<super::Entry>, lines: &[u8]) -> Result<Vec<u8>> {
+        let seal = || {
+            let packed = zstd::bulk::compress(lines, 1)?;
+            let body = serde_json::to_vec(&Manifest { name: name.to_owned(), size: packed.len() as u64, entry })?;
+            let signed = [VERSION.as_bytes(), &body].concat();
+            let args = [VERSION.to_owned()].into_iter().chain(self.signatures(&signed)).collect();
+            let manifest = ManifestStanza(Cell::new(Some(Stanza { tag: TAG.to_owned(), args, body })));
+            let all = self.recipients.iter().map(|one| one as &dyn age::Recipient).chain([&manifest as _]);
+            let mut writer = Encryptor::with_recipients(all).map_err(io::Error::other)?.wrap_output(Vec::new())?;
+            writer.write_all(&packed)?;
+            writer.finish()
+        };
+        seal().map_err(|error| Error::bug(format!("cannot encrypt {name}")).because(error))
+    }
+
+    /// Returns the manifest in the first bytes of an object, and the size that the object must have. `None` if none of
+    /// the recipients vouches for it.
+    ///
+    /// # Errors
+    /// Config, if it is authentic, and has an unknown format.
+    pub(super) fn manifest(&self, head: &[u8]) -> Result<Option<(Manifest, u64)>> {
+        let (found, mut rest) = (ManifestStanza(Cell::new(None)), head);
+        drop(Decryptor::new_buffered(&mut rest).and_then(|file| file.decrypt([&found as _].into_iter())));
+        let Some(Stanza { args, body, .. }) = found.0.take() else { return Ok(None) };
+        let Some((version, signatures)) = args.split_first() else { return Ok(None) };
+        let signed = [version.as_bytes(), &body].concat();
+        let is_ours = |signature: Vec<u8>| self.keys().any(|key| hmac::verify(&key, &signed, &signature).is_ok());
+        if !signatures.iter().flat_map(hex::decode).any(is_ours) {
+            return Ok(None);
+        }
+        let unknown = || Error::config("cannot read the backup: a newer version of driftless has written it; use that");
+        let manifest: Manifest = serde_json::from_slice(&body).ok().filter(|_| version == VERSION).ok_or_else(unknown)?;
+        // age adds a tag of 16 bytes to each 64 KiB.
+        let size = (head.len() - rest.len()) as u64 + manifest.size + 16 * manifest.size.div_ceil(64 << 10);
+        Ok(Some((manifest, size)))
+    }
+
+    /// Returns the lines of an authentic object; `None` if it is damaged.
+    pub(super) fn open(&self, object: &[u8]) -> Option<Vec<u8>> {
+        let identities = self.identities.iter().map(|one| one as _);
+        zstd::decode_all(Decryptor::new_buffered(object).ok()?.decrypt(identities).ok()?).ok()
+    }
+}
+
+/// Returns the SHA-256 of `bytes`, as `sha256sum` prints it.
+pub(super) fn hash(bytes: &[u8]) -> String {
+    hex::encode(digest::digest(&digest::SHA256, bytes))
+}
+
+/// Carries the manifest into a header, and out of it.
+struct ManifestStanza(Cell<Option<Stanza>>);
+
+impl age::Recipient for ManifestStanza {
+    fn wrap_file_key(&self, _: &FileKey) -> Result<(Vec<Stanza>, HashSet<String>), EncryptError> {
+        Ok((Vec::from_iter(self.0.take()), HashSet::new()))
+    }
+}
+
+impl age::Identity for ManifestStanza {
+    fn unwrap_stanza(&self, Stanza { tag, args, body }: &Stanza) -> Option<Result<FileKey, DecryptError>> {
+        if tag == TAG {
+            self.0.set(Some(Stanza { tag: tag.clone(), args: args.clone(), body: body.clone() }));
+        }
+        None
+    }
+}

@@ -1,0 +1,195 @@
+//! Ships a journal to its backup. It only reads the journal's files, so no capture and no destination waits for it.
+//!
+//! Invariant: the entries of a series hold consecutive frames. After any error, the bucket says where to continue.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::{Batch, commit_time};
+use driftless_core::pages::any_row;
+use jiff::Timestamp;
+
+use super::format::{BrakeState, Entry, OBJECT_BYTES, Resume, SavedFile, Start};
+use super::lines::Encoder;
+use super::upload::Uploader;
+use crate::past::Pages;
+use crate::relay::blocking;
+use crate::{Disk, Fetched, Keys, Note, Reader, Snapshot, snapshots};
+
+/// LIMIT: rounds without a change after which an empty entry proves to a reader that nothing has happened.
+const IDLE_ROUNDS: u32 = 6;
+/// LIMIT: rounds after which the writer checks that the bucket still has its snapshot and its last entry.
+const SESSION_ROUNDS: u32 = 60;
+
+/// Ships one journal.
+pub struct Shipper {
+    uploader: Uploader,
+    disk: Arc<dyn Disk>,
+    keys: Keys,
+    session: Option<Box<ShipSession>>,
+    /// A frame that could not be read. A new series begins with the next snapshot after it.
+    damaged: Option<u64>,
+}
+
+struct ShipSession {
+    reader: Reader,
+    /// The next entry, as far as it is known.
+    entry: Entry,
+    resume: Resume,
+    /// The files that this session has shipped.
+    files: Vec<SavedFile>,
+    rounds: u32,
+}
+
+impl Shipper {
+    /// Creates the shipper of the journal in `disk`. Only the process that writes a journal may ship it.
+    pub fn new(uploader: Uploader, disk: Arc<dyn Disk>, keys: Keys) -> Self {
+        Self { uploader, disk, keys, session: None, damaged: None }
+    }
+
+    /// Does one round: ships what the journal has got since the last one, and `files` if they have changed. `complete`
+    /// is a time up to which the journal has every change; `brake` updates what the brake has decided. Returns the time
+    /// up to which the backup is complete, or `None` while it waits for a snapshot. Cancel-safe.
+    ///
+    /// # Errors
+    /// Config, if the backup holds another cluster or is for other keys. Those of the journal and of the bucket.
+    pub async fn ship(
+        &mut self,
+        complete: Option<Timestamp>,
+        files: &[SavedFile],
+        brake: impl Fn(&mut BrakeState),
+    ) -> Result<Option<Timestamp>> {
+        let session = match self.session.take().filter(|session| session.rounds < SESSION_ROUNDS) {
+            None => Box::pin(self.connect()).await?,
+            open => open,
+        };
+        let (Some(mut session), through) = (session, Reader::settled(&*self.disk)) else { return Ok(None) };
+        loop {
+            if std::mem::take(&mut session.resume.is_at_gap) {
+                session.entry = self.uploader.new_series();
+                (session.resume.start, session.resume.is_in_transaction) = (None, false);
+            }
+            let (encoder, number) = (Encoder::new(self.uploader.items.clone()), self.uploader.next_number());
+            let chunk;
+            (chunk, session) = blocking("read the journal", move || Ok((session.read(encoder, number, through), session))).await?;
+            let Chunk { mut encoder, snapshot, is_last } = chunk.inspect_err(|_| self.damaged = Some(session.reader.needs()))?;
+            let hold = session.entry.brake.hold.clone();
+            session.entry.latest = encoder.latest;
+            if let Some((snapshot, start)) = snapshot {
+                Box::pin(self.snapshot(&mut session, snapshot, start)).await?;
+            }
+            let ShipSession { entry, resume, files: shipped, rounds, .. } = &mut *session;
+            files.iter().filter(|file| snapshot.is_some() || !shipped.contains(file)).for_each(|file| encoder.file(file));
+            files.clone_into(shipped);
+            brake(&mut entry.brake);
+            let proven = complete.filter(|_| is_last && entry.snapshot.is_some());
+            entry.complete = proven.or(entry.complete);
+            let is_news = !encoder.lines.is_empty() || snapshot.is_some() || entry.brake.hold != hold;
+            let is_useful = entry.snapshot.is_some() || resume.start.is_some();
+            if is_useful && (is_news || (proven.is_some() && rounds.is_multiple_of(IDLE_ROUNDS))) {
+                entry.resume = Some(resume.clone());
+                Box::pin(self.uploader.append(entry.clone(), encoder.lines)).await?;
+                entry.index += 1;
+            }
+            if is_last {
+                *rounds += 1;
+                let session = self.session.insert(session);
+                return if session.resume.is_refused { Err(self.uploader.refusal()) } else { Ok(session.entry.complete) };
+            }
+        }
+    }
+
+    /// Continues this journal's series, or else begins one with its newest snapshot. `None` if it has no snapshot.
+    async fn connect(&mut self) -> Result<Option<Box<ShipSession>>> {
+        let (disk, keys) = (Arc::clone(&self.disk), self.keys.clone());
+        let newest = blocking("read the journal", move || Ok(snapshots(&disk, &keys)?.pop())).await?;
+        let Some(Snapshot { began, .. }) = newest else { return Ok(None) };
+        let (mut recent, parts) = self.uploader.connect().await?;
+        let (mut seen, skips_damage) = (HashSet::new(), self.damaged.take().is_some_and(|frame| frame < began));
+        recent.retain(|entry| {
+            let is_listed = |own: &super::SnapshotInfo| parts.get(&own.name).is_some_and(|all| all.len() >= own.parts);
+            seen.insert(entry.series.clone()) && entry.snapshot.iter().all(is_listed) && !skips_damage
+        });
+        let (disk, keys, first) = (Arc::clone(&self.disk), self.keys.clone(), self.uploader.new_series());
+        let recipients = self.uploader.repository.keys.digest();
+        blocking("read the journal", move || {
+            let at = |frame| Reader::at_sequence(Arc::clone(&disk), keys.clone(), frame);
+            let continued = recent.into_iter().find_map(|mut last| {
+                let resume = last.resume.take().filter(|resume| resume.recipients == recipients)?;
+                let mut reader = at(resume.frame).ok()?;
+                reader.skip_until(resume.frame, |_, _| false).ok()?;
+                let is_same = reader.sequence() == resume.frame && hex::encode(reader.salt()) == resume.salt;
+                is_same.then(|| (reader, Entry { index: last.index + 1, brake: first.brake.clone(), ..last }, resume))
+            });
+            let (reader, entry, resume) = match continued {
+                Some(continued) => continued,
+                None => (at(began)?, first, Resume { recipients, ..Resume::default() }),
+            };
+            Ok(Some(Box::new(ShipSession { reader, entry, resume, files: Vec::new(), rounds: 0 })))
+        })
+        .await
+    }
+
+    /// Ships a snapshot of the journal, and names it in the next entry.
+    async fn snapshot(&mut self, session: &mut ShipSession, snapshot: Snapshot, start: Start) -> Result<()> {
+        let (disk, keys) = (Arc::clone(&self.disk), self.keys.clone());
+        let pages = blocking("read the journal", move || Pages::open(&disk, &keys, snapshot, &[])).await;
+        if pages.as_ref().is_err_and(|error| matches!(error.fault(), Fault::Corrupt | Fault::PositionLost)) {
+            self.damaged = Some(snapshot.began);
+        }
+        let (pages, uploader, mut cluster) = (pages?, &self.uploader, None);
+        any_row(&pages, |row| {
+            cluster = uploader.cluster_in(row);
+            Ok(cluster.is_some() || uploader.identity_key().is_none())
+        })
+        .await?;
+        let ShipSession { entry, resume, .. } = session;
+        resume.is_refused = !uploader.takes(&cluster);
+        if !resume.is_refused {
+            let time = commit_time(snapshot.ended_at).max(entry.latest);
+            let time = time.ok_or_else(|| Error::corrupt("cannot read the journal: a snapshot has no time"))?;
+            entry.snapshot = Some(uploader.snapshot(&pages, start, time).await?);
+            (entry.cluster, entry.complete) = (cluster, Some(time));
+        }
+        Ok(())
+    }
+}
+
+/// The frames of one entry.
+struct Chunk {
+    encoder: Encoder,
+    /// A snapshot that has ended in the last frame.
+    snapshot: Option<(Snapshot, Start)>,
+    is_last: bool,
+}
+
+impl ShipSession {
+    /// Reads whole frames up to `through`, for an entry that will have at least this `number`.
+    fn read(&mut self, mut encoder: Encoder, number: u64, through: u64) -> Result<Chunk> {
+        let (Self { reader, resume, entry, .. }, mut snapshot) = (self, None);
+        while snapshot.is_none() && !resume.is_at_gap && encoder.lines.len() < OBJECT_BYTES {
+            let frame = reader.needs();
+            loop {
+                let mut batch = Batch::unpooled();
+                match reader.next(&mut batch, OBJECT_BYTES, frame.min(through))? {
+                    Fetched::Run => encoder.changes(&batch, &mut resume.is_in_transaction),
+                    Fetched::Note(Note::Began { .. }) => {
+                        resume.start = Some(Start { number, index: entry.index, offset: encoder.restart() });
+                    }
+                    Fetched::Note(Note::Ended { whole, .. }) => {
+                        snapshot = reader.state.whole().last().copied().zip(resume.start.take()).filter(|_| whole);
+                    }
+                    Fetched::Note(Note::Gap { .. }) => resume.is_at_gap = true,
+                    Fetched::Note(_) | Fetched::Page(_) => {}
+                    Fetched::End | Fetched::Torn(_) => break,
+                }
+            }
+            if reader.sequence() < frame {
+                return Ok(Chunk { encoder, snapshot, is_last: true });
+            }
+            (resume.frame, resume.salt) = (frame, hex::encode(reader.salt()));
+        }
+        Ok(Chunk { encoder, snapshot, is_last: false })
+    }
+}

@@ -1,0 +1,193 @@
+//! Adds snapshots and entries to a backup. Any number of writers may do that at once, and end at any moment.
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Row};
+use driftless_core::pages::Pages;
+use driftless_core::store::Store;
+use driftless_objects::settings::Location;
+use driftless_objects::store::find;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use jiff::Timestamp;
+use tokio::sync::mpsc;
+use uuid::Uuid;
+
+use super::format::{Entry, OBJECT_BYTES, Origin, SavedFile, SnapshotInfo, Start, entry_name, part_name, snapshot_name};
+use super::lines::{Encoder, Items};
+use super::repository::{Logged, OBJECTS, Parts, Repository};
+use super::seal::hash;
+use crate::relay::blocking;
+
+/// A writer of a backup.
+pub struct Uploader {
+    pub(super) repository: Repository,
+    pub(super) items: Option<Items>,
+    origin: Origin,
+    /// The newest entry that this writer knows of, and its hash.
+    head: Option<(Entry, String)>,
+}
+
+impl Uploader {
+    /// Creates a writer. `items` is `None` for other data than a cluster's state. Connects to nothing.
+    pub fn new(repository: Repository, origin: Origin, items: Option<Items>) -> Self {
+        Self { repository, items, origin, head: None }
+    }
+
+    /// Backs up `files` and the rows that `store` has now, as a series of their own. Needs no journal.
+    ///
+    /// # Errors
+    /// Config, if the backup holds another cluster or is for other keys. Those of the store and of the bucket.
+    pub async fn back_up(&mut self, store: &dyn Store, files: &[SavedFile]) -> Result<SnapshotInfo> {
+        self.connect().await?;
+        let time = Timestamp::now();
+        store.begin().await?;
+        let frozen = store.frozen().await?;
+        let mut entry = self.new_series();
+        let mut cluster = None;
+        if let (Some(key), Some(table)) = (self.identity_key(), store.tables().await?.first()) {
+            cluster = store.get(table, &[key], Batch::unpooled()).await?.rows().find_map(|row| self.cluster_in(row));
+        }
+        if !self.takes(&cluster) {
+            return Err(self.refusal());
+        }
+        let start = Start { number: self.next_number(), index: 0, offset: 0 };
+        let snapshot = self.snapshot(frozen.as_deref().unwrap_or(store), start, time).await?;
+        (entry.cluster, entry.snapshot, entry.complete) = (cluster, Some(snapshot.clone()), Some(time));
+        let mut encoder = Encoder::default();
+        files.iter().for_each(|file| encoder.file(file));
+        self.append(entry, encoder.lines).await.map(|()| snapshot)
+    }
+
+    /// Finds the end of the chain. Returns its last entries, the newest first, and the listed snapshots.
+    pub(super) async fn connect(&mut self) -> Result<(Vec<Entry>, Parts)> {
+        self.repository.store.make().await?;
+        let parts = self.repository.parts().await?;
+        let recent = self.repository.recent(&parts).await?;
+        self.head = recent.first().cloned();
+        Ok((recent.into_iter().map(|(entry, _)| entry).collect(), parts))
+    }
+
+    /// Returns the first entry of a new series. What the brake has decided holds across series.
+    pub(super) fn new_series(&self) -> Entry {
+        let brake = self.head.as_ref().map(|(head, _)| head.brake.clone()).unwrap_or_default();
+        Entry { series: Uuid::new_v4().to_string(), brake, ..Entry::default() }
+    }
+
+    pub(super) fn next_number(&self) -> u64 {
+        self.head.as_ref().map_or(1, |(head, _)| head.number + 1)
+    }
+
+    pub(super) fn identity_key(&self) -> Option<&'static [u8]> {
+        self.items.as_ref()?.converter.identity_key()
+    }
+
+    /// Returns the id of the cluster, if `row` has it.
+    pub(super) fn cluster_in(&self, row: Row<'_>) -> Option<String> {
+        self.items.as_ref().filter(|_| self.identity_key() == Some(row.key))?.converter.identity(row, false).ok()?
+    }
+
+    /// Whether a snapshot of `cluster` belongs here. That of a wiped or reinstalled source must not become the newest.
+    pub(super) fn takes(&self, cluster: &Option<String>) -> bool {
+        self.head.as_ref().is_none_or(|(head, _)| match head.cluster {
+            Some(_) => head.cluster == *cluster,
+            None => head.origin.pipeline == self.origin.pipeline,
+        })
+    }
+
+    pub(super) fn refusal(&self) -> Error {
+        Error::config(format!(
+            "cannot add a snapshot to {}: the source is empty, or not the cluster or pipeline that is backed up there; \
+             if the source is right, choose another `uri`",
+            self.repository.settings
+        ))
+    }
+
+    /// Writes all rows of `store` as the parts of a snapshot. It counts once an entry names it.
+    pub(super) async fn snapshot(&self, store: &dyn Store, start: Start, time: Timestamp) -> Result<SnapshotInfo> {
+        let name = snapshot_name(start.number, time, Uuid::new_v4().as_fields().0);
+        let (sender, mut receiver) = mpsc::channel(1);
+        let parts = stream::poll_fn(move |context| receiver.poll_recv(context)).enumerate();
+        let parts = parts.map(|(index, pages)| self.part(part_name(&name, index), pages)).buffered(OBJECTS);
+        let ((), parts) = tokio::try_join!(scan(store, sender), parts.try_collect::<Vec<_>>())?;
+        let (items, bytes) = parts.iter().fold((0, 0), |all, part| (all.0 + part.0, all.1 + part.1));
+        Ok(SnapshotInfo { name, time, items, bytes, parts: parts.len(), start })
+    }
+
+    /// Writes one part. Returns its number of items, and its bytes.
+    async fn part(&self, name: String, pages: Vec<Batch>) -> Result<(u64, u64)> {
+        let (keys, mut encoder, own) = (Arc::clone(&self.repository.keys), Encoder::new(self.items.clone()), name.clone());
+        let (items, object) = blocking("write a backup", move || {
+            pages.into_iter().for_each(|page| encoder.page(&page));
+            Ok((encoder.rows, keys.seal(&own, None, &encoder.lines)?))
+        })
+        .await?;
+        let bytes = object.len() as u64;
+        let is_taken = || Error::transient(format!("cannot create {}/{name}: it exists", self.repository.settings));
+        self.create(&name, object).await?.then_some((items, bytes)).ok_or_else(is_taken)
+    }
+
+    /// Creates an object. Returns false if readers would see another one under its name.
+    async fn create(&self, name: &str, object: Vec<u8>) -> Result<bool> {
+        let Repository { store, settings, .. } = &self.repository;
+        // In S3, a delete marker lets a taken name look free.
+        Ok(store.create(name, object.into()).await?
+            && (!matches!(settings.location, Location::S3(_))
+                || find(&**store, name).await?.is_some_and(|oldest| !oldest.has_later_versions)))
+    }
+
+    /// Writes `entry` under the next free number.
+    pub(super) async fn append(&mut self, mut entry: Entry, lines: Vec<u8>) -> Result<()> {
+        let lines = Arc::new(lines);
+        (entry.number, entry.origin) = (self.next_number(), self.origin.clone());
+        loop {
+            let id = self.head.as_ref().map(|(head, _)| head.backup.clone());
+            entry.backup = id.clone().unwrap_or_else(|| Uuid::new_v4().to_string());
+            entry.previous = self.head.as_ref().map(|(head, hash)| (head.number, hash.clone()));
+            entry.cluster = entry.cluster.or_else(|| self.head.as_ref()?.0.cluster.clone());
+            entry.written = Timestamp::now();
+            let (keys, own, lines) = (Arc::clone(&self.repository.keys), entry.clone(), Arc::clone(&lines));
+            let object = blocking("write a backup", move || keys.seal(&entry_name(own.number), Some(own), &lines)).await?;
+            let (name, hash) = (entry_name(entry.number), hash(&object));
+            if self.create(&name, object).await? {
+                self.head = Some((entry, hash));
+                return Ok(());
+            }
+            let other = stream::iter(find(&*self.repository.store, &name).await.transpose()).boxed();
+            let conflict = || Error::transient(format!("cannot create {name}: another request writes it, too"));
+            match self.repository.entries(id.as_deref(), other).try_next().await?.ok_or_else(conflict)? {
+                Logged::Entry(other, _, Some(found)) => {
+                    let (is_own, is_same) = (other.series == entry.series, found == hash);
+                    self.head = Some((*other, found));
+                    // A request was repeated, or that of a killed process has arrived late.
+                    if is_own {
+                        return is_same.then_some(()).ok_or_else(conflict);
+                    }
+                }
+                _ => tracing::warn!(name, "skipping a foreign or damaged object in the backup; find out who writes there"),
+            }
+            entry.number += 1;
+        }
+    }
+}
+
+/// Sends all pages of `store`, those of one part at a time.
+async fn scan(store: &dyn Store, parts: mpsc::Sender<Vec<Batch>>) -> Result<()> {
+    let mut part = vec![Batch::unpooled()];
+    for table in store.tables().await? {
+        part[0].table(&table);
+    }
+    for range in store.ranges(1).await? {
+        let mut pages = Pages::new(store, &range, OBJECT_BYTES / 4);
+        while let Some(page) = pages.next().await? {
+            part.push(page);
+            // A line takes about 64 bytes more than its row.
+            if part.iter().map(|page| page.bytes() + 64 * page.len()).sum::<usize>() >= OBJECT_BYTES {
+                drop(parts.send(std::mem::take(&mut part)).await);
+            }
+        }
+    }
+    // If the receiver is gone, it has an error of its own.
+    drop(parts.send(part).await);
+    Ok(())
+}
