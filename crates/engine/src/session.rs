@@ -33,8 +33,8 @@ use crate::{preflight, report};
 const RANGES_MAX: usize = 64;
 
 /// Runs one session. `record` is the sink's record of the stream. If the source cannot continue from the stream's
-/// position, sets `gap` for the next session. If the brake trips, sets `tripped` for it, and ends. Sets
-/// `made_progress` once the sink is consistent.
+/// position, sets `gap` for the next session. If the brake trips, records the hold and ends; `tripped` has the hold
+/// until it is recorded. Sets `made_progress` once the sink is consistent.
 pub(crate) async fn run(
     pipeline: &Pipeline,
     record: Option<PipelineRecord>,
@@ -75,7 +75,11 @@ pub(crate) async fn run(
         Err(error) => Err(error),
     };
     drop(tail);
-    let result = claimed.shut_down(result).await;
+    let mut result = claimed.shut_down(result).await;
+    if result.is_ok() && tripped.is_some() {
+        // Also after a request to stop: the next process would not count the deletions that the replica already has.
+        result = hold::edit(pipeline, |_| tripped.clone()).await.map(|_| *tripped = None);
+    }
     if let Err(error) = &result {
         claimed.dispatcher.advance();
         let frontier = claimed.dispatcher.frontier().checkpoint();

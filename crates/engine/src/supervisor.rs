@@ -125,7 +125,7 @@ impl Pipeline {
                     Err(error)
                 }
             };
-            if result.is_ok() && tripped.is_some() && !self.is_stopping() {
+            if result.is_ok() && !self.is_stopping() {
                 continue;
             }
             let Err(error) = result.map_err(|error| self.transient_if_race_lost(error)) else { return Ok(()) };

@@ -401,3 +401,29 @@ fn raw_tables_may_have_the_brake() {
     site.until_caught_up(PATIENCE);
     source.assert_in(&sink);
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn a_stop_just_after_a_trip_records_the_hold() {
+    let (case, running) = Case::sqlite("held-stop", "");
+    running.stop(PATIENCE);
+    case.source.set("/locks/before", LOCK);
+    (0..12).for_each(|n| case.source.unset(&user(n)));
+    // These changes are one batch, so the brake has tripped when the lock is committed.
+    let running = case.site.start_until("commit-built", 1);
+    running.tell_to_stop();
+    running.thaw();
+    assert!(running.ended(PATIENCE).success(), "{}", case.site.log());
+    assert_eq!(case.site.status()["state"], "held", "{}", case.site.log());
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn the_resync_for_another_number_of_lanes_is_braked() {
+    let (case, running) = Case::start("held_lanes", ["sqlite", "dynamodb"], "lanes: 3");
+    running.stop(PATIENCE);
+    (0..12).for_each(|n| case.source.unset(&user(n)));
+    case.site.configure(&case.yaml.replace("lanes: 3", "lanes: 2"));
+    let _running = case.site.start("run", &[]);
+    assert_eq!((&held(&case.site)["gap_in"], case.users()), (&json!(1), 12));
+}

@@ -1,7 +1,7 @@
 //! Holds a pipeline whose brake has tripped, until an operator accepts the changes.
 //!
-//! A trip ends the session, so that the lanes give up what they have staged. The next session records the hold and
-//! waits. So a restart and a takeover hold in the same way as the process that has seen the damage.
+//! A trip ends the session, so that the lanes give up what they have staged. It records the hold, and the next
+//! session waits. So a restart and a takeover hold in the same way as the process that has seen the damage.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::reason::Reason;
 use crate::status::Phase;
 use crate::{plan, preflight, report};
 
-/// Records the hold that the last session has `tripped`, and waits while the destination has one that is not accepted.
+/// Records a hold that is still only `tripped`, and waits while the destination has one that is not accepted.
 /// Returns whether the accepted changes need a resync.
 pub(crate) async fn wait(
     claimed: &mut ClaimedLanes<'_>,
@@ -136,8 +136,7 @@ pub(crate) async fn take_census(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpo
         .iter()
         .flat_map(Checkpoint::entries)
         .any(|(entry, _)| matches!(entry, CheckpointEntry::Scope(_)) && entry.id() != scope);
-    brake.is_armed =
-        has_followed(lanes) && !is_rescoped && !pipeline.permissions().overrides(&Fact::Held(String::new()));
+    brake.is_armed = has_followed(lanes) && !is_rescoped && !pipeline.permissions().applies_held_changes();
     claimed.dispatcher.brake = Some(brake);
     Ok(())
 }
