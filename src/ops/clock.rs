@@ -3,25 +3,27 @@
 
 use std::convert::Infallible;
 
-use driftless_core::model::Micros;
 use driftless_core::timing::{wall_clock, went_back};
 use driftless_engine::status::StatusHandle;
 
 use crate::ops::route::Route;
 
-/// Name of the file with the time at which the pipeline ran last. While a repair is due, it has the largest time.
+/// Name of the file with the time at which the pipeline ran last.
 const SEEN: &str = "clock";
+/// Name of the file that exists while a repair is due.
+const DUE: &str = "clock-repair";
 const WAS_AHEAD: &str = "this machine's clock was set back, so the replica may lack items that only seemed expired";
 
 /// Reports a difference whenever the clock has gone back. The engine then repairs the replica.
 pub(super) async fn watch(route: &Route, status: &StatusHandle) -> Infallible {
     let tick = || tokio::time::sleep(route.timing.periods.tick);
     let mut seen = route.local.read(SEEN).and_then(|text| text.parse().ok()).unwrap_or(0);
+    let (mut saved, mut is_due) = (0, route.local.read(DUE).is_some());
     loop {
         let now = wall_clock();
-        if went_back(seen, now) {
+        if is_due || went_back(seen, now) {
             tracing::warn!(pipeline = %route.id, "{WAS_AHEAD}; driftless compares both sides");
-            route.local.write(SEEN, &Micros::MAX.to_string());
+            route.local.write(DUE, "");
             route.local.save_differences(&route.sides(), Some(WAS_AHEAD));
             // A resync or repair that is under way has begun with the wrong time, and must not count.
             while !status.update(|status| status.is_known_consistent()) {
@@ -32,9 +34,14 @@ pub(super) async fn watch(route: &Route, status: &StatusHandle) -> Infallible {
                 tick().await;
             }
             route.local.save_differences(&route.sides(), None);
+            drop(std::fs::remove_file(route.local.file(DUE)));
         }
-        seen = now;
-        route.local.write(SEEN, &seen.to_string());
+        (seen, is_due) = (now, false);
+        // A smaller difference would not count as a step.
+        if went_back(now.max(saved), now.min(saved)) {
+            saved = now;
+            route.local.write(SEEN, &now.to_string());
+        }
         tick().await;
     }
 }

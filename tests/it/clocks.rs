@@ -6,6 +6,7 @@ use driftless_testkit::program::{Running, Site};
 use driftless_testkit::teleport::{Item, SqliteDb, assert_same, items, now_us, uuid};
 use driftless_testkit::until::PATIENCE;
 
+use crate::promote::assert_says;
 use crate::restore::{rfc3339, snapshots};
 
 fn site(name: &str) -> Site {
@@ -111,6 +112,7 @@ fn snapshots_and_restores_go_on_after_a_start_a_year_ahead() {
         (rfc3339(now_us()), source.dump())
     });
     assert_eq!(snapshots(&site).len(), 3);
+    assert_says(&site.run("promote", &["--at", &during.0]), 2, &["give `restore` or `replay` the position"]);
     route(&site, &source.yaml(), "during");
     let refused = site.run("restore", &["--at", &during.0]);
     assert!(refused.code == Some(2) && refused.stderr.contains("a clock was set back"), "{}", refused.stderr);

@@ -115,7 +115,7 @@ fn refuse_gap(disk: &Arc<dyn Disk>, first: u64, state: &JournalState, time: Micr
 fn uncertain(time: Micros, points: impl Iterator<Item = RecoveryPoint>) -> Error {
     let position = |point: RecoveryPoint| {
         let (partition, position) = point.at.iter().find(|(_, at)| **at != Position::End)?;
-        Some(format!(", or the position '{partition}{position}'"))
+        Some(format!(", or give `restore` or `replay` the position '{partition}{position}'"))
     };
     Error::config(format!(
         "cannot find {} in the journal: a clock was set back, so it is unknown which changes came before that time; \
