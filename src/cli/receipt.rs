@@ -62,6 +62,7 @@ pub(super) fn text(receipt: &Receipt) -> String {
         (servers, &receipt.servers),
         ("WARNING", &receipt.warnings),
         ("PROBLEM", &receipt.standby_errors),
+        ("PROBLEM", &receipt.replica_errors),
         ("PROBLEM", &receipt.refusals),
     ] {
         lines.extend(all.iter().map(|text| format!("  {label:15} {text}")));

@@ -68,8 +68,8 @@ pub enum Fact {
     ForeignAuthorities,
     /// The copy cannot become the live store, for this reason.
     Unfit(String),
-    /// Servers could not use the replica, or would harm the cluster there, for this reason.
-    StandbyUnfit(String),
+    /// The replica may be harmed, or servers could not use it or would harm it, for this reason.
+    Risky(String),
     /// A promotion cannot use its source. The text says why, and follows "the source".
     SourceUnusable(String),
     /// The source of a promotion is still written. The text says what has changed.
@@ -86,7 +86,7 @@ impl Permissions {
             | Fact::JournalSource
             | Fact::OwnReplica(_)
             | Fact::ForeignAuthorities
-            | Fact::StandbyUnfit(_) => self.force,
+            | Fact::Risky(_) => self.force,
             Fact::UnrelatedData(_)
             | Fact::EmptySource
             | Fact::OtherSource
@@ -183,7 +183,7 @@ fn refusal(fact: Fact) -> String {
              cluster; choose another destination, or add `--force` to write over its items",
         ),
         Fact::Unfit(why) => format!("{why}; `driftless status` shows how far the replica is"),
-        Fact::StandbyUnfit(why) => format!("{why}; to promote the replica anyway, add `--force`"),
+        Fact::Risky(why) => format!("{why}; to promote the replica anyway, add `--force`"),
         Fact::SourceUnusable(why) => {
             format!("the source {why}; to promote the replica as it is, without the source, add `--source-lost`")
         }
@@ -221,7 +221,7 @@ mod tests {
             (Fact::DamagedSource(text()), &["replace-copy"]),
             (Fact::RolledBack(text()), &["replace-copy", "accept-held"]),
             (Fact::Held("add --accept-held".to_owned()), &["accept-held", "replace-copy"]),
-            (Fact::StandbyUnfit(text()), &["force"]),
+            (Fact::Risky(text()), &["force"]),
             (Fact::SourceUnusable(text()), &["source-lost"]),
             (Fact::SourceWritten(text()), &["source-lost"]),
             (Fact::ServersRunning(text()), &["servers-stopped", "source-lost"]),

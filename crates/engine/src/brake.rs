@@ -55,13 +55,12 @@ impl ClassCensus {
         }
     }
 
-    /// Notes that the class had `size` keys until the time `at`. Returns how many items it has just lost.
-    fn shrunk(&mut self, size: usize, at: Micros) -> u64 {
+    /// Notes that the class had `size` keys until the time `at`.
+    fn shrunk(&mut self, size: usize, at: Micros) {
         let recent = self.peaks.partition_point(|(then, _)| *then < at.saturating_sub(WINDOW));
         self.peaks.drain(..recent);
         self.peaks.truncate(self.peaks.partition_point(|(_, peak)| *peak > size));
         self.peaks.push_back((at, size));
-        self.items(size - self.keys.len())
     }
 
     /// Returns when the class began to shrink within the window before `now`, and how many items it has lost since.
@@ -104,19 +103,15 @@ impl Brake {
         for index in 0..batch.len() {
             let row = batch.row(index);
             let at = if row.at == 0 { now } else { row.at };
-            let (deleted, damage) = self.apply(row, false, self.is_armed.then_some(at));
-            deletions.extend((deleted > 0).then_some((index, at, deleted)));
+            let (deletes, damage) = self.apply(row, false, self.is_armed.then_some(at));
+            deletions.extend(deletes.then_some((index, at)));
             let Some(damage) = damage.filter(|_| self.is_armed) else { continue };
             // A wipe that goes key by key has already passed through other classes.
             let declines = self.classes.values().filter_map(|class| class.decline(at));
-            let (began, lost) = declines.fold((at, 0), |(began, lost), (since, more)| (began.min(since), lost + more));
-            deletions.retain(|(_, at, _)| *at >= began);
-            batch.truncate_before(deletions.first().map_or(index, |(first, ..)| *first));
-            return Some(Hold {
-                before: commit_time(began.saturating_sub(1)),
-                applied: lost.saturating_sub(deletions.iter().map(|(.., deleted)| deleted).sum()),
-                ..Hold::new(damage, commit_time(now).unwrap_or_default())
-            });
+            let began = declines.fold(at, |began, (since, _)| began.min(since));
+            batch.truncate_before(deletions.iter().find(|(_, at)| *at >= began).map_or(index, |(first, _)| *first));
+            let before = commit_time(began.saturating_sub(1));
+            return Some(Hold { before, ..Hold::new(damage, commit_time(now).unwrap_or_default()) });
         }
         None
     }
@@ -146,17 +141,18 @@ impl Brake {
         })
     }
 
-    /// Updates the census. Deletions count only if they have a time `at`. Returns their number, and the damage.
-    fn apply(&mut self, row: Row<'_>, from_sink: bool, at: Option<Micros>) -> (u64, Option<Damage>) {
+    /// Updates the census. Deletions count only if they have a time `at`. Returns whether any did, and the damage.
+    fn apply(&mut self, row: Row<'_>, from_sink: bool, at: Option<Micros>) -> (bool, Option<Damage>) {
         let stays = match row.op {
             Op::Put | Op::Patch => self.converter.is_permanent(row, from_sink),
             Op::Delete | Op::Clear => Some(false),
         };
         let mut damage = self.apply_vital(row, from_sink, stays != Some(false)).map(Damage::Source);
-        let (mut deleted, threshold) = (0, self.threshold);
+        let (mut deletes, threshold) = (false, self.threshold);
         let mut count = |name: &str, class: &mut ClassCensus, size: usize| {
             let Some(at) = at.filter(|_| class.keys.len() < size) else { return };
-            deleted += class.shrunk(size, at);
+            deletes = true;
+            class.shrunk(size, at);
             let lost = class.decline(at).map_or(0, |(_, lost)| lost);
             damage = damage.take().or_else(|| threshold.judge(name, lost, lost + class.items(class.keys.len())));
         };
@@ -179,7 +175,7 @@ impl Brake {
                 None => {}
             }
         }
-        (deleted, damage)
+        (deletes, damage)
     }
 
     /// Updates the vital items. Returns what the cluster has lost.

@@ -146,7 +146,7 @@ pub(super) async fn catch_up(config: &Config, replicas: &mut [&mut Replica]) -> 
 async fn goal(config: &Config, route: &Route, has_topic: bool, receipt: &mut Receipt) -> Result<Option<Goal>> {
     // Another `promote` writes its promotion record before it removes this record, so read them in the opposite order.
     let record = status::inspect(route).await?;
-    if receipt.held_left_out || promotion::read(route).await?.is_some() {
+    if !receipt.catches_up() || promotion::read(route).await?.is_some() {
         return Ok(None);
     }
     let end = match (has_topic, receipt.source_used) {

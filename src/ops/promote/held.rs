@@ -18,24 +18,23 @@ impl Replica {
     pub(super) async fn review_hold(&mut self, config: &Config) -> Result<()> {
         let receipt = &mut self.receipt;
         let Some((route, hold)) = first_hold(config, &self.slices).await? else { return Ok(()) };
+        // The stream may have brought overwrites, which the brake does not see, and deletions below its threshold.
+        let is_from_stream = hold.before.is_some();
         let held = Box::pin(hold::review(config, &route, hold, receipt.source_used)).await?;
         if let Some(loss) = held.loss.as_ref().filter(|_| receipt.source_used) {
             (receipt.source, receipt.source_detail, receipt.source_used) =
                 (Source::Damaged, Some(format!("it {loss}")), false);
         }
-        let wants_earlier = receipt.held_left_out;
-        receipt.held_left_out |= held.loss.is_some() || !(receipt.source_used || held.has_changes() || self.has_topic);
-        let Hold { damage, applied, .. } = &held.hold;
-        let back = held.hold.way_back();
+        let has_changes = receipt.source_used || held.has_changes() || self.has_topic;
+        receipt.held_left_out = receipt.at.is_some() || held.loss.is_some() || !has_changes;
+        let (damage, back) = (&held.hold.damage, held.hold.way_back());
         if self.earlier.is_none() && *damage == Damage::Rewind {
             receipt.refusals.insert(0, format!("{damage}; finish it with `driftless promote {back}`"));
-        } else if self.earlier.is_none() && receipt.held_left_out && *applied > 0 {
-            let lost = format!("up to {applied} deletions reached the replica before the brake tripped");
-            match wants_earlier {
-                true => receipt
-                    .standby_errors
-                    .push(format!("{lost}; only a machine whose journal has that time can undo them")),
-                false => receipt.warn(format!("{lost}; before a promotion, `{back}` undoes them from a journal")),
+        } else if self.earlier.is_none() && receipt.held_left_out && is_from_stream {
+            let doubt = "overwrites or deletions may have reached the replica before the brake tripped";
+            match receipt.at {
+                Some(_) => receipt.replica_errors.push(format!("{doubt}; only a journal of that time can undo them")),
+                None => receipt.warn(format!("{doubt}; before a promotion, `--at` undoes them from a journal")),
             }
         }
         receipt.held = Some(held);
@@ -69,7 +68,7 @@ impl Replica {
     /// Whether the brake has tripped since the receipt was made.
     pub(super) async fn has_new_hold(&self, config: &Config) -> Result<bool> {
         let is_pending = |(_, hold): (_, Hold)| hold.accepted.is_none();
-        Ok(!self.receipt.held_left_out && first_hold(config, &self.slices).await?.is_some_and(is_pending))
+        Ok(self.receipt.catches_up() && first_hold(config, &self.slices).await?.is_some_and(is_pending))
     }
 }
 

@@ -86,8 +86,7 @@ impl Replica {
         if let Some(promotion) = promotion::read(&route).await? {
             refuse_harmed_since(&route).await?;
             let receipt = Receipt::new(&slices[0]).promoted_earlier(&promotion);
-            let was_kept = receipt.held_left_out && receipt.held.as_ref().is_some_and(|held| held.hold.applied == 0);
-            if at.is_some() && route.is_cluster() && receipt.rewind.is_none() && !was_kept {
+            if at.is_some() && route.is_cluster() && receipt.at.is_none() {
                 let why = "it is the live backend already; use `restore --at` with an empty destination";
                 return Err(Error::config(format!("cannot set {} back: {why}", receipt.pipeline)));
             }
@@ -102,7 +101,7 @@ impl Replica {
         };
         let (observed, probed) = tokio::join!(Box::pin(observed), Box::pin(source::probe(config, slices, source_lost)));
         let (((mut receipt, observed), earlier), probed) = (observed?, probed?);
-        receipt.held_left_out = at.is_some();
+        receipt.at = at;
         receipt.source_used = probed.state == Source::Healthy && !source_lost;
         (receipt.source, receipt.source_detail, receipt.servers) = (probed.state, probed.detail, probed.servers);
         let is_lost = !receipt.source_used && (source_lost || receipt.source != Source::Written);
@@ -134,7 +133,7 @@ impl Replica {
             return Ok(());
         }
         let mut facts: Vec<_> = receipt.refusals.iter().cloned().map(Fact::Unfit).collect();
-        facts.extend(receipt.standby_errors.iter().cloned().map(Fact::StandbyUnfit));
+        facts.extend(receipt.standby_errors.iter().chain(&receipt.replica_errors).cloned().map(Fact::Risky));
         facts.extend(self.hold_objection(confirmed));
         facts.extend(source::objection(receipt.source, receipt.source_detail.as_deref()));
         if !receipt.servers.is_empty() {
@@ -339,13 +338,13 @@ fn check_contents(route: &Route, receipt: &mut Receipt) {
     let mut replaced = receipt.contents.replaced_since(&known);
     replaced.retain(|kind| ["host", "user"].contains(kind));
     if !replaced.is_empty() {
-        receipt.standby_errors.push(format!(
+        receipt.replica_errors.push(format!(
             "the replica has other keys than this pipeline first saw, and no rotation explains it: {}; \
-  `promote --at` takes them from the journal",
+             `promote --at` takes them from the journal",
             replaced.join(", ")
         ));
     }
-    let is_checked = receipt.held_left_out && receipt.contents.items.is_some();
+    let is_checked = !receipt.catches_up() && receipt.contents.items.is_some();
     for class in [Class::Roles, Class::Users].map(Class::name) {
         if is_checked && !receipt.contents.classes.contains_key(class) {
             receipt.warn(format!("this state has no {class}; the damage may have begun earlier"));

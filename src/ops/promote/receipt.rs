@@ -6,6 +6,7 @@ use driftless_core::model::{Micros, PromotedRole, Promotion, Slice, time};
 use driftless_core::timing::wall_clock;
 use driftless_teleport::cluster::Contents;
 use driftless_teleport::rewind::Consequences;
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -77,9 +78,12 @@ pub struct Receipt {
     /// What the brake holds, if it has tripped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held: Option<Held>,
-    /// Whether the replica does without the changes that wait for it.
+    /// Whether the replica does without the held changes.
     #[serde(default)]
     pub held_left_out: bool,
+    /// The time that `--at` has asked for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub at: Option<Timestamp>,
     /// What it means to go back to `last_change`; set only by `--at`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rewind: Option<Consequences>,
@@ -93,6 +97,9 @@ pub struct Receipt {
     pub storage: Value,
     /// What would stop the standby's auth servers, or make them harm the cluster.
     pub standby_errors: Vec<String>,
+    /// Why the replica may be harmed. `--force` overrides these too.
+    #[serde(default)]
+    pub replica_errors: Vec<String>,
     /// The heartbeats of auth servers in the replica at its promotion, each with its expiry in microseconds.
     pub heartbeats: BTreeMap<String, Micros>,
     /// Why the copy cannot be promoted, in one sentence each.
@@ -128,6 +135,11 @@ impl Receipt {
     /// Whether the operator must choose between the state before the damage and [`crate::Permissions::accept_held`].
     pub fn awaits_choice(&self) -> bool {
         !self.promoted && !self.held_left_out && self.held.as_ref().is_some_and(|held| held.hold.accepted.is_none())
+    }
+
+    /// Whether the replica gets the last changes that can be had.
+    pub(super) fn catches_up(&self) -> bool {
+        self.at.is_none() && !self.held_left_out
     }
 
     /// Returns the receipt for the control record, which has no room for long lists.

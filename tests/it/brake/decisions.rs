@@ -138,7 +138,7 @@ fn a_hold_names_the_start_of_the_damage_and_lets_earlier_changes_pass() {
     assert_eq!(brake.judge(&mut batch(&each(Op::Delete, "/tokens/", 4..7, 1)), 1), None);
     let mut changes = batch(&[put("/locks/a", json!({})), each(Op::Delete, "/roles/", 10..90, 1)].concat());
     let hold = brake.judge(&mut changes, 1).unwrap();
-    assert_eq!((hold.before.unwrap().as_microsecond(), hold.applied), (4_999_999, 3));
+    assert_eq!(hold.before.unwrap().as_microsecond(), 4_999_999);
     assert_eq!((changes.len(), changes.upto()), (1, &Position::at(0_usize.to_be_bytes())));
 }
 

@@ -223,7 +223,7 @@ fn a_hold_survives_a_takeover_and_resume_accepts_it_once() {
     assert_says(
         &other.run("promote", &["--at", hold["before"].as_str().unwrap()]),
         2,
-        &["deletions reached the replica", "--force"],
+        &["deletions may have reached the replica", "--force"],
     );
     assert_eq!((held(&other), case.users()), (hold, users));
     case.site.done("resume", &[]);
@@ -426,4 +426,21 @@ fn the_resync_for_another_number_of_lanes_is_braked() {
     case.site.configure(&case.yaml.replace("lanes: 3", "lanes: 2"));
     let _running = case.site.start("run", &[]);
     assert_eq!((&held(&case.site)["gap_in"], case.users()), (&json!(1), 12));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn without_a_journal_an_overwritten_replica_needs_force() {
+    let (case, running) = Case::sqlite("held-overwritten", "");
+    case.source.set(&user(0), "planted-ransom");
+    case.site.until_caught_up(PATIENCE);
+    case.source.set(HOST, "planted-ransom");
+    let hold = held(&case.site);
+    running.stop(PATIENCE);
+    std::fs::remove_dir_all(case.site.folder().join("state/held-overwritten/journal")).unwrap();
+    let at = hold["before"].as_str().unwrap();
+    assert_says(&case.site.run("promote", &["--at", at]), 2, &["overwrites", "--force"]);
+    for result in ["PROMOTED", "is the live backend since"] {
+        assert_says(&case.site.run("promote", &["--at", at, "--force"]), 0, &[result]);
+    }
 }

@@ -101,6 +101,7 @@ fn helm_values_become_three_pipelines_that_fail_over_together() {
     assert_eq!((promoted.code, receipts.len()), (Some(0), 4), "{}", promoted.stderr);
     assert_eq!(receipts[0]["storage"]["audit_events_uri"], json!(["dynamodb://events?region=us-west-2"]));
     assert_eq!(receipts[0]["storage"]["audit_sessions_uri"], "s3://recordings-us-west-2?region=us-west-2");
+    assert_eq!(receipts[0]["replica_errors"], json!([]));
     assert_eq!((&receipts[0]["standby_errors"], &receipts[0]["warnings"]), (&json!([]), &json!([])));
     assert_eq!((&receipts[2]["objects"]["count"], &receipts[2]["data_at_risk_seconds"]), (&json!(3), &json!(0.0)));
     assert_eq!(running.ended(PATIENCE).code(), Some(1));
