@@ -159,7 +159,7 @@ impl Findings {
         }
         self.refusals(&route, config, record.as_ref()).await;
         if pipeline.src.slice().is_none_or(|slice| slice.index == 0) {
-            match Box::pin(standby::review(config, &route)).await {
+            match Box::pin(standby::review(config, &route, &route)).await {
                 Ok(review) => self.add_all("standby", review.findings),
                 Err(error) => self.error("dst", &error),
             }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use driftless_core::convert::{Codec, Converter};
-use driftless_core::endpoint::{PipelineOptions, SinkEndpoint, SourceEndpoint, are_mirrored};
+use driftless_core::endpoint::{PipelineOptions, Settings, SinkEndpoint, SourceEndpoint, are_mirrored};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Layout, PipelineId, Retention, Scope, Slice, Unseen};
 use driftless_core::source::Source;
@@ -120,6 +120,13 @@ impl Route {
             )));
         }
         Self::converted(config, pipeline, source, None)
+    }
+
+    /// Opens a route on which `pipeline` itself, with the lanes that it has, reads `src` instead of its source.
+    pub(crate) async fn reading(config: &Config, pipeline: &Pipeline, src: Arc<dyn Settings>) -> Result<Self> {
+        let copy = Pipeline { src, lanes: Lanes::Auto, ..pipeline.clone() };
+        let mut route = Self { scope: scope(pipeline), ..Self::between(config, &copy, config.open_source(&copy)?)? };
+        route.keep_lanes().await.map(|()| route)
     }
 
     fn converted(

@@ -136,14 +136,13 @@ impl Converter for Items {
     }
 
     fn vital_keys(&self, row: Row<'_>) -> Result<Vec<String>> {
-        let resource: serde_json::Value = serde_json::from_slice(&self.sink.item(row)?.value).unwrap_or_default();
+        let resource = vital::resource(&self.sink.item(row)?.value);
         let Some(cluster) = resource["spec"]["cluster_name"].as_str() else { return Ok(Vec::new()) };
         Ok(authority::TYPES.iter().map(|kind| format!("/authorities/{kind}/{cluster}")).collect())
     }
 
     fn is_intact(&self, row: Row<'_>, from_sink: bool) -> Result<bool> {
-        let resource = serde_json::from_slice(&self.side(from_sink).item(row)?.value).unwrap_or_default();
-        Ok(!authority::keys(&resource).is_empty())
+        Ok(!authority::keys(&vital::resource(&self.side(from_sink).item(row)?.value)).is_empty())
     }
 
     fn identity(&self, row: Row<'_>, from_sink: bool) -> Result<Option<String>> {
@@ -154,7 +153,5 @@ impl Converter for Items {
 /// Returns the cluster's identifier from `value`, which is Teleport's resource `cluster_name`. A cluster gives itself
 /// this identifier at its first start.
 fn cluster_id(value: &[u8]) -> Option<String> {
-    let resource: serde_json::Value = serde_json::from_slice(value).ok()?;
-    let id = resource.get("spec")?.get("cluster_id")?.as_str()?;
-    (!id.is_empty()).then(|| id.to_owned())
+    vital::resource(value)["spec"]["cluster_id"].as_str().filter(|id| !id.is_empty()).map(str::to_owned)
 }

@@ -13,7 +13,7 @@ use crate::authority::{self, Authority};
 /// The key of the cluster's name and identity, which Teleport writes at its first start.
 pub(crate) const NAME: &[u8] = b"/cluster_configuration/name";
 /// The authorities without which no client can connect. Which other types exist depends on the version of Teleport.
-pub(crate) const NEEDED: [&str; 2] = ["host", "user"];
+pub const NEEDED: [&str; 2] = ["host", "user"];
 
 /// Returns the type of the authority under `key`, such as `host`.
 fn authority_type(key: &[u8]) -> Option<&str> {

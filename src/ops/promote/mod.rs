@@ -9,7 +9,6 @@
 //!
 //! Invariant: every step may be repeated. After a crash at any point, run the same command again to finish.
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use driftless_core::endpoint::Side;
@@ -23,6 +22,7 @@ use driftless_engine::reason::Reason;
 use driftless_teleport::cluster::{self, Contents};
 use driftless_teleport::filter::classes::Class;
 use driftless_teleport::filter::rules::Rules;
+use driftless_teleport::vital::NEEDED;
 use futures_util::future::try_join_all;
 use jiff::Timestamp;
 
@@ -192,14 +192,12 @@ async fn observe(
         let (view, seen) = tokio::try_join!(Box::pin(status::of_pipeline(config, pipeline)), Seen::read(&route))?;
         Ok(Observed { route, view, seen })
     };
-    let mut route = Route::open(config, &slices[0])?;
-    if let Some(EarlierState { scratch, .. }) = earlier {
-        (route.whole_sink, route.codecs) = (Arc::clone(&scratch.whole_sink), scratch.codecs.clone());
-    }
+    let route = Route::open(config, &slices[0])?;
+    let state = earlier.map_or(&route, |earlier| &earlier.scratch);
     let (observed, contents, review) = tokio::try_join!(
         try_join_all(slices.iter().map(one)),
-        contents(&route),
-        Box::pin(standby::review(config, &route))
+        contents(state),
+        Box::pin(standby::review(config, &route, state))
     )?;
     let mut receipt = Receipt { contents, storage: review.storage, ..Receipt::new(&slices[0]) };
     if let Some(earlier) = earlier {
@@ -336,7 +334,7 @@ async fn contents(route: &Route) -> Result<Contents> {
 fn check_contents(route: &Route, receipt: &mut Receipt) {
     let known = pins::known(&route.local).filter(|_| !receipt.source_used).unwrap_or_default();
     let mut replaced = receipt.contents.replaced_since(&known);
-    replaced.retain(|kind| ["host", "user"].contains(kind));
+    replaced.retain(|kind| NEEDED.contains(kind));
     if !replaced.is_empty() {
         receipt.replica_errors.push(format!(
             "the replica has other keys than this pipeline first saw, and no rotation explains it: {}; \

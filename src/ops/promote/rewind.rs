@@ -96,13 +96,11 @@ impl EarlierState {
 
     /// Makes the replica of `pipeline` equal to this state. May be repeated.
     pub(super) async fn write(&self, config: &Config, pipeline: &Pipeline) -> Result<()> {
-        let copy = Pipeline { src: Arc::clone(&self.scratch.pipeline.dst), ..pipeline.clone() };
-        let mut route = Route::between(config, &copy, config.open_source(&copy)?)?;
+        let route = Route::reading(config, pipeline, Arc::clone(&self.scratch.pipeline.dst)).await?;
         let ownership = own(&route.local, &route.timing.limits).await?;
         // The pipeline's own lanes write it. That fences its process, and drops its positions.
         let gone = || Error::transient("another process has just removed the pipeline's record");
         let record = status::inspect(&route).await?.ok_or_else(gone)?;
-        route.scope = record.scope.clone();
         // After a crash, `run` must not take the half-written replica for one that needs a resync.
         let gap_in = Some(plan::generation(&record.checkpoints()));
         hold::edit(&route, |_| {

@@ -31,10 +31,11 @@ pub(crate) struct Reviewed {
 }
 
 /// Finds what would stop auth servers on the destination of `route`, or make them harm the cluster. Only reads it.
+/// The destination of `state` has the items that they will find.
 ///
 /// # Errors
 /// When the destination does not answer.
-pub(crate) async fn review(config: &Config, route: &Route) -> Result<Reviewed> {
+pub(crate) async fn review(config: &Config, route: &Route, state: &Route) -> Result<Reviewed> {
     let (pipeline, unknown) = (&route.pipeline, Standby::default());
     if !(route.is_cluster() || pipeline.is_audit()) || route.sink.control.is_none() || pipeline.rules.profile.is_some()
     {
@@ -47,7 +48,7 @@ pub(crate) async fn review(config: &Config, route: &Route) -> Result<Reviewed> {
     if pipeline.is_audit() {
         return Ok(Reviewed { storage: Value::Null, findings });
     }
-    let (store, bodies) = (&*route.whole_sink, &*route.codecs[1]);
+    let (store, bodies) = (&*state.whole_sink, &*state.codecs[1]);
     let (contents, settings) =
         tokio::try_join!(cluster::read_authorities(store, bodies), ClusterSettings::read(store, bodies))?;
     let [source, replica] = [Side::Source, Side::Sink].map(|side| storage(config, pipeline, side, &settings));
