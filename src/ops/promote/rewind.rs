@@ -3,7 +3,7 @@
 //! The preview restores that state into a scratch backend, and adds the newer locks. So every frame has been read, and
 //! the result checked, before the replica changes. The promotion then copies the differences, as `clone` does.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use driftless_core::convert::Codec;
@@ -46,8 +46,8 @@ pub(super) struct EarlierState {
     _folder: Scratch,
 }
 
-/// The newer locks, as bodies of the scratch backend.
-type Locks = BTreeMap<Vec<u8>, Vec<u8>>;
+/// Items that stay although the earlier state lacks them, as bodies of the scratch backend.
+type Kept = BTreeMap<Vec<u8>, Vec<u8>>;
 
 impl EarlierState {
     /// Restores the state that the source of `route` had at the time `at`. Changes neither side.
@@ -66,7 +66,9 @@ impl EarlierState {
         let restored = waiting("the journal to restore that state", restoring.with_subscriber(NoSubscriber::default()))
             .await?
             .ok_or_else(Error::stopped)?;
-        let reached = status::inspect(route).await?.map(|record| record.frontier().tail()).unwrap_or_default();
+        let record = status::inspect(route).await?;
+        let keeps_foreign = record.as_ref().is_some_and(|one| one.foreign) && !(fill.prune || config.permissions.prune);
+        let reached = record.map(|record| record.frontier().tail()).unwrap_or_default();
         if !restored.later && !shared::captured(config, &fill)?.is_some_and(|end| end.covers_open_partitions(&reached))
         {
             return Err(Error::config(
@@ -74,11 +76,11 @@ impl EarlierState {
             ));
         }
         let scratch = Route::open(config, &fill)?;
-        let ((rewind, locks), unread) = compare(config, route, &scratch, at.as_microsecond()).await?;
+        let (rewind, kept, unread) = compare(config, route, &scratch, at.as_microsecond(), keeps_foreign).await?;
         let refusal = rewind.rotated.as_ref().map(|kind| {
             format!("the {kind} authority was rotated since, and agents trust its new keys; choose a later time")
         });
-        add_locks(&scratch, &locks).await?;
+        add(&scratch, &kept).await?;
         let unread = unread
             .map(|error| error.to_string())
             .or((!restored.later).then(|| format!("the journal has nothing after {at}, and may have stopped earlier")));
@@ -116,44 +118,53 @@ impl EarlierState {
             takeover: true,
             ..Permissions::default()
         };
-
         waiting("the replica to go back", Box::pin(copy::once(work, &route))).await.map(drop)
     }
 }
 
-/// Compares the state in `scratch` with the replica, and with the changes after the time `at`.
+/// Compares the state in `scratch` with the replica, and with the changes after the time `at`. Keeps the newer
+/// locks, and with `keeps_foreign` the items of the replica that are neither in that state nor among these changes.
 async fn compare(
     config: &Config,
     route: &Route,
     scratch: &Route,
     at: Micros,
-) -> Result<((Rewind, Locks), Option<Error>)> {
-    let (mut found, [of_source, of_scratch]) = (<(Rewind, Locks)>::default(), scratch.codecs.clone());
-    each_row(&*scratch.whole_sink, |row| found.0.earlier(row, &*of_scratch)).await?;
-    let now = wall_clock();
-    let later = move |(rewind, locks): &mut (Rewind, Locks), row: Row<'_>, codec: &dyn Codec| {
-        let mut body = Vec::new();
-        let has_expired = row.op == Op::Put && codec.expired(row, now).unwrap_or(true);
-        if !has_expired
-            && rewind.later(row, codec)
-            && codec.item(row).and_then(|item| of_scratch.encode(row, &item, now, &mut body)).is_ok()
-        {
-            locks.insert(row.key.to_vec(), body);
-        }
+    keeps_foreign: bool,
+) -> Result<(Rewind, Kept, Option<Error>)> {
+    let (mut found, [of_source, of_scratch]) = (<(Rewind, Kept, Kept)>::default(), scratch.codecs.clone());
+    let (mut earlier, now) = (HashSet::new(), wall_clock());
+    let note = |row: Row<'_>| {
+        earlier.extend(keeps_foreign.then(|| row.key.to_vec()));
+        found.0.earlier(row, &*of_scratch);
     };
-    each_row(&*route.sink.store, |row| later(&mut found, row, &*route.codecs[1])).await?;
+    each_row(&*scratch.whole_sink, note).await?;
+    let later =
+        move |(rewind, locks, foreign): &mut (Rewind, Kept, Kept), row: Row<'_>, codec: &dyn Codec, is_foreign| {
+            foreign.remove(row.key);
+            let has_expired = row.op == Op::Put && codec.expired(row, now).unwrap_or(true);
+            let (is_lock, mut body) = (!has_expired && rewind.later(row, codec), Vec::new());
+            if (is_lock || is_foreign)
+                && codec.item(row).and_then(|item| of_scratch.encode(row, &item, now, &mut body)).is_ok()
+            {
+                if is_lock { locks } else { foreign }.insert(row.key.to_vec(), body);
+            }
+        };
+    let is_foreign = |key: &[u8]| keeps_foreign && !earlier.contains(key);
+    each_row(&*route.sink.store, |row| later(&mut found, row, &*route.codecs[1], is_foreign(row.key))).await?;
     let changes = move |found: &mut _, batch: &Batch| {
-        batch.rows().filter(|row| row.at > at).for_each(|row| later(found, row, &*of_source))
+        batch.rows().filter(|row| row.at > at).for_each(|row| later(found, row, &*of_source, false))
     };
-    Log::of(config, &route.pipeline)?.fold(move |disk, keys| Reader::at_time(disk, keys, at + 1), found, changes).await
+    let open = move |disk, keys| Reader::at_time(disk, keys, at + 1);
+    let ((rewind, locks, foreign), unread) = Log::of(config, &route.pipeline)?.fold(open, found, changes).await?;
+    Ok((rewind, foreign.into_iter().chain(locks).collect(), unread))
 }
 
-async fn add_locks(scratch: &Route, locks: &Locks) -> Result<()> {
+async fn add(scratch: &Route, kept: &Kept) -> Result<()> {
     let (mut rows, mut changes) = (Batch::unpooled(), Changes::default());
     let table = rows.table(&Arc::default());
-    locks.iter().for_each(|(key, body)| rows.push(Op::Put, false, table, key, body, 0));
+    kept.iter().for_each(|(key, body)| rows.push(Op::Put, false, table, key, body, 0));
     let batch = changes.hold(&Arc::new(rows));
-    for index in 0..locks.len() as u32 {
+    for index in 0..kept.len() as u32 {
         changes.pick(batch, index);
     }
     let (pipeline, owner, scope) = (scratch.id.clone(), Owner("promote".into()), scratch.scope.clone());

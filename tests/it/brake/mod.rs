@@ -45,12 +45,17 @@ impl Case {
         let items: Vec<_> = (0..12).map(|n| item(&user(n), &json!({"kind": "user"}))).chain(cluster_items()).collect();
         let (source, sink) = (side(&site, from, name, Some(&items)), side(&site, to, &format!("{name}_dst"), None));
         let yaml = format!("name: {name}\nsrc: {}\ndst: {}\n{more}", source.yaml(), sink.yaml());
-        site.configure(&yaml);
+        Self { site, source, sink, items, yaml }.run()
+    }
+
+    fn run(self) -> (Self, Running) {
+        let Self { site, source, yaml, .. } = &self;
+        site.configure(yaml);
         let running = site.start("run", &[]);
         site.wait("the journal has a snapshot", PATIENCE, || site.log().contains("has a new snapshot"));
         source.set("/roles/late", "planted-role");
         site.until_caught_up(PATIENCE);
-        (Self { site, source, sink, items, yaml }, running)
+        (self, running)
     }
 
     fn sqlite(name: &str, more: &str) -> (Self, Running) {
@@ -442,5 +447,25 @@ fn without_a_journal_an_overwritten_replica_needs_force() {
     assert_says(&case.site.run("promote", &["--at", at]), 2, &["overwrites", "--force"]);
     for result in ["PROMOTED", "is the live backend since"] {
         assert_says(&case.site.run("promote", &["--at", at, "--force"]), 0, &[result]);
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_rewind_keeps_foreign_items_unless_told_to_prune() {
+    for prune in [false, true] {
+        let site = Site::new("rewind-foreign", "");
+        let source = side(&site, "sqlite", "src", Some(&cluster_items()));
+        let sink = side(&site, "sqlite", "dst", Some(&[item("/roles/foreign", &json!({}))]));
+        let yaml = format!("src: {}\ndst: {}\nforce: true\n", source.yaml(), sink.yaml());
+        let (case, _running) = Case { site, source, sink, items: Vec::new(), yaml }.run();
+        let (before, at) = (case.sink.dump(now_us()), case.moment());
+        case.source.set("/roles/too-late", "planted-role");
+        case.site.until_caught_up(PATIENCE);
+        case.site.configure(&format!("{}prune: {prune}", case.yaml));
+        case.site.done("promote", &["--at", &at]);
+        assert_eq!(case.sink.keys("/roles/").contains("/roles/foreign"), !prune);
+        case.source.unset("/roles/too-late");
+        assert_same(&if prune { case.source.dump(now_us()) } else { before }, &case.sink.dump(now_us()));
     }
 }
