@@ -310,10 +310,14 @@ class Brake(OnDisk):
     """Joins, rotations and expiry do not trip the brake. A script that removes the users does."""
 
     def rehearse(self):
+        phases = ("init", "update_clients", "update_servers", "standby")
+        for phase in phases:
+            self.home.rotate(phase)
+        self.wait_for_replica()
         for is_stopped in (False, True):
             if is_stopped:
                 self.runs[0].end()
-            for phase in ("init", "update_clients", "update_servers", "standby"):
+            for phase in phases:
                 self.home.tctl("auth", "rotate", "--manual", "--type=user", f"--phase={phase}")
         with sqlite3.connect(self.folder / "data/backend/sqlite.db", timeout=60) as backend:
             backend.execute("delete from events")
@@ -420,7 +424,8 @@ class Kafka(DynamoDb):
         self.call(*self.java, "kafka.tools.StorageTool", "format", "--cluster-id=ZHJpZnRsZXNzLXRlc3RzIQ",
                   "--config=kafka.properties")
 
-        topic = "{ type: kafka, brokers: ['127.0.0.1:9092'], topic: teleport, partitions: 3 }"
+        key = "${file:%s}" % self.write("topic.key", os.urandom(32).hex())
+        topic = f"{{ type: kafka, brokers: ['127.0.0.1:9092'], topic: teleport, partitions: 3, key: '{key}' }}"
         config = self.config.replace("name: state", "name: capture").replace("driftless-state", "state-${STATE}")
         config = config.replace("    dst:\n", f"    dst: {topic}\n  - name: apply\n    src: {topic}\n    dst:\n", 1)
         self.write("clone.yaml", config + "listen: false\n")
