@@ -93,16 +93,12 @@ impl Permissions {
             | Fact::OtherCluster
             | Fact::ClusterGone
             | Fact::DamagedSource(_) => self.replace_copy,
-            Fact::RolledBack(_) | Fact::Held(_) => self.applies_held_changes(),
+            Fact::RolledBack(_) | Fact::Held(_) => self.replace_copy || self.accept_held,
             Fact::AddedItems { may_keep, .. } => self.removes_added_items() || (self.force && *may_keep),
             Fact::Unfit(_) => false,
             Fact::SourceUnusable(_) | Fact::SourceWritten(_) => self.source_lost,
             Fact::ServersRunning(_) => self.servers_stopped || self.source_lost,
         }
-    }
-
-    pub(crate) fn applies_held_changes(self) -> bool {
-        self.replace_copy || self.accept_held
     }
 
     /// Whether items that another program has added to the copy may be removed.

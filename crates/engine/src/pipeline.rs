@@ -112,7 +112,7 @@ impl Pipeline {
         let (given, status) = (self.settings.permissions, self.status.get());
         let accepted = status.hold.and_then(|hold| hold.accepted);
         let replace_copy = (given.replace_copy && !status.is_settled) || accepted == Some(Acceptance::Replacement);
-        Permissions { replace_copy, accept_held: accepted.is_some(), ..given }
+        Permissions { replace_copy, accept_held: replace_copy || accepted.is_some(), ..given }
     }
 
     /// Fails unless the operator allows the pipeline to `attempt` something in spite of `fact`.

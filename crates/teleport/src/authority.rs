@@ -110,10 +110,8 @@ impl Authority {
 
     /// Whether this is the authority `earlier`, or what a rotation has made of it.
     pub(crate) fn continues(&self, earlier: &Self) -> bool {
-        let has_rotated =
-            self.rotated_at > earlier.rotated_at || (self.rotated_at.is_some() && self.rotation != earlier.rotation);
         let has_pin = earlier.pins.is_empty() || earlier.pins.iter().any(|pin| self.pins.contains(pin));
-        (&self.kind, &self.cluster) == (&earlier.kind, &earlier.cluster) && (has_pin || has_rotated)
+        (&self.kind, &self.cluster) == (&earlier.kind, &earlier.cluster) && (has_pin || self.has_rotated_since(earlier))
     }
 }
 

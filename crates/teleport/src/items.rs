@@ -146,12 +146,7 @@ impl Converter for Items {
     }
 
     fn identity(&self, row: Row<'_>, from_sink: bool) -> Result<Option<String>> {
-        Ok(cluster_id(&self.side(from_sink).item(row)?.value))
+        let resource = vital::resource(&self.side(from_sink).item(row)?.value);
+        Ok(resource["spec"]["cluster_id"].as_str().filter(|id| !id.is_empty()).map(str::to_owned))
     }
-}
-
-/// Returns the cluster's identifier from `value`, which is Teleport's resource `cluster_name`. A cluster gives itself
-/// this identifier at its first start.
-fn cluster_id(value: &[u8]) -> Option<String> {
-    vital::resource(value)["spec"]["cluster_id"].as_str().filter(|id| !id.is_empty()).map(str::to_owned)
 }

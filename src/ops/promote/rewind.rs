@@ -12,7 +12,6 @@ use driftless_core::model::{Batch, Changes, Checkpoint, Claim, Commit, Damage, H
 use driftless_core::pages::each_row;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
-use driftless_engine::admit::Permissions;
 use driftless_engine::plan;
 use driftless_engine::status::StatusHandle;
 use driftless_journal::Reader;
@@ -85,15 +84,8 @@ impl EarlierState {
             .map(|error| error.to_string())
             .or((!restored.later).then(|| format!("the journal has nothing after {at}, and may have stopped earlier")));
         let warning = unread.map(|why| format!("newer locks may be missing: {why}"));
-        Ok(Self {
-            at,
-            is_complete: restored.later,
-            consequences: rewind.consequences(),
-            warning,
-            refusal,
-            scratch,
-            _folder: folder,
-        })
+        let consequences = rewind.consequences();
+        Ok(Self { at, is_complete: restored.later, consequences, warning, refusal, scratch, _folder: folder })
     }
 
     /// Makes the replica of `pipeline` equal to this state. May be repeated.
@@ -105,19 +97,13 @@ impl EarlierState {
         let record = status::inspect(&route).await?.ok_or_else(gone)?;
         // After a crash, `run` must not take the half-written replica for one that needs a resync.
         let gap_in = Some(plan::generation(&record.checkpoints()));
-        hold::edit(&route, |_| {
-            Some(Hold { before: Some(self.at), gap_in, ..Hold::new(Damage::Rewind, Timestamp::now()) })
-        })
-        .await?;
+        let hold = Hold { before: Some(self.at), gap_in, ..Hold::new(Damage::Rewind, Timestamp::now()) };
+        hold::edit(&route, |_| Some(hold.clone())).await?;
         let status = StatusHandle::new(&pipeline.name);
         let mut work = work::pipeline(&route, config, ownership.owner().clone(), status, CancellationToken::new());
-        work.settings.permissions = Permissions {
-            starts_with_diff: true,
-            replace_copy: true,
-            prune: true,
-            takeover: true,
-            ..Permissions::default()
-        };
+        // The scratch backend has the foreign items that must stay.
+        let allowed = &mut work.settings.permissions;
+        (allowed.starts_with_diff, allowed.replace_copy, allowed.prune, allowed.takeover) = (true, true, true, true);
         waiting("the replica to go back", Box::pin(copy::once(work, &route))).await.map(drop)
     }
 }
@@ -138,17 +124,15 @@ async fn compare(
         found.0.earlier(row, &*of_scratch);
     };
     each_row(&*scratch.whole_sink, note).await?;
-    let later =
-        move |(rewind, locks, foreign): &mut (Rewind, Kept, Kept), row: Row<'_>, codec: &dyn Codec, is_foreign| {
-            foreign.remove(row.key);
-            let has_expired = row.op == Op::Put && codec.expired(row, now).unwrap_or(true);
-            let (is_lock, mut body) = (!has_expired && rewind.later(row, codec), Vec::new());
-            if (is_lock || is_foreign)
-                && codec.item(row).and_then(|item| of_scratch.encode(row, &item, now, &mut body)).is_ok()
-            {
-                if is_lock { locks } else { foreign }.insert(row.key.to_vec(), body);
-            }
-        };
+    let later = move |(rewind, locks, foreign): &mut (Rewind, Kept, Kept), row: Row<'_>, codec: &dyn Codec, stays| {
+        foreign.remove(row.key);
+        let has_expired = row.op == Op::Put && codec.expired(row, now).unwrap_or(true);
+        let (is_lock, mut body) = (!has_expired && rewind.later(row, codec), Vec::new());
+        if (is_lock || stays) && codec.item(row).and_then(|item| of_scratch.encode(row, &item, now, &mut body)).is_ok()
+        {
+            if is_lock { locks } else { foreign }.insert(row.key.to_vec(), body);
+        }
+    };
     let is_foreign = |key: &[u8]| keeps_foreign && !earlier.contains(key);
     each_row(&*route.sink.store, |row| later(&mut found, row, &*route.codecs[1], is_foreign(row.key))).await?;
     let changes = move |found: &mut _, batch: &Batch| {

@@ -145,17 +145,15 @@ async fn fence(route: &Route, owner: &Owner) -> Result<Option<PipelineRecord>> {
     let (sink, id) = (&route.sink.sink, &route.id);
     for _ in 0..TRIES {
         let Some(record) = sink.inspect(id).await? else { return Ok(None) };
-        let mut claimed = Ok(());
-        for claim in owner::claims(id, &record, owner) {
-            claimed = sink.claim(&claim).await.map(drop);
-            if claimed.is_err() {
-                break;
+        let claimed = async {
+            for claim in owner::claims(id, &record, owner) {
+                drop(sink.claim(&claim).await?);
             }
-        }
-        match claimed {
-            Ok(()) => return sink.inspect(id).await,
+            sink.inspect(id).await
+        };
+        match claimed.await {
             Err(error) if error.fault() == Fault::Fenced => tokio::time::sleep(POLL).await,
-            Err(error) => return Err(error),
+            result => return result,
         }
     }
     Err(Error::transient(format!("cannot claim {id}: other processes keep claiming the pipeline; stop them")))

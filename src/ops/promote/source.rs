@@ -47,11 +47,8 @@ pub(super) async fn probe(config: &Config, slices: &[Pipeline], source_lost: boo
 /// Fails if a source that was healthy can no longer be trusted.
 pub(super) async fn refuse_changed(config: &Config, pipeline: &Pipeline) -> Result<()> {
     let found = ask(config, &Route::open(config, pipeline)?, false, false).await;
-    admit(
-        &format!("promote {}", pipeline.name),
-        objection(found.state, found.detail.as_deref()),
-        Permissions::default(),
-    )
+    let fact = objection(found.state, found.detail.as_deref());
+    admit(&format!("promote {}", pipeline.name), fact, Permissions::default())
 }
 
 /// Returns what speaks against a promotion that uses a source in this state.

@@ -136,7 +136,7 @@ pub(crate) async fn take_census(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpo
         .iter()
         .flat_map(Checkpoint::entries)
         .any(|(entry, _)| matches!(entry, CheckpointEntry::Scope(_)) && entry.id() != scope);
-    brake.is_armed = has_followed(lanes) && !is_rescoped && !pipeline.permissions().applies_held_changes();
+    brake.is_armed = has_followed(lanes) && !is_rescoped && !pipeline.permissions().accept_held;
     claimed.dispatcher.brake = Some(brake);
     Ok(())
 }
