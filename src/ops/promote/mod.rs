@@ -9,7 +9,6 @@
 //!
 //! Invariant: every step may be repeated. After a crash at any point, run the same command again to finish.
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use driftless_core::endpoint::Side;
@@ -23,6 +22,7 @@ use driftless_engine::reason::Reason;
 use driftless_teleport::cluster::{self, Contents};
 use driftless_teleport::filter::classes::Class;
 use driftless_teleport::filter::rules::Rules;
+use driftless_teleport::vital::NEEDED;
 use futures_util::future::try_join_all;
 use jiff::Timestamp;
 
@@ -86,8 +86,7 @@ impl Replica {
         if let Some(promotion) = promotion::read(&route).await? {
             refuse_harmed_since(&route).await?;
             let receipt = Receipt::new(&slices[0]).promoted_earlier(&promotion);
-            let was_kept = receipt.held_left_out && receipt.held.as_ref().is_some_and(|held| held.hold.applied == 0);
-            if at.is_some() && route.is_cluster() && receipt.rewind.is_none() && !was_kept {
+            if at.is_some() && route.is_cluster() && receipt.at.is_none() {
                 let why = "it is the live backend already; use `restore --at` with an empty destination";
                 return Err(Error::config(format!("cannot set {} back: {why}", receipt.pipeline)));
             }
@@ -102,7 +101,7 @@ impl Replica {
         };
         let (observed, probed) = tokio::join!(Box::pin(observed), Box::pin(source::probe(config, slices, source_lost)));
         let (((mut receipt, observed), earlier), probed) = (observed?, probed?);
-        receipt.held_left_out = at.is_some();
+        receipt.at = at;
         receipt.source_used = probed.state == Source::Healthy && !source_lost;
         (receipt.source, receipt.source_detail, receipt.servers) = (probed.state, probed.detail, probed.servers);
         let is_lost = !receipt.source_used && (source_lost || receipt.source != Source::Written);
@@ -134,7 +133,7 @@ impl Replica {
             return Ok(());
         }
         let mut facts: Vec<_> = receipt.refusals.iter().cloned().map(Fact::Unfit).collect();
-        facts.extend(receipt.standby_errors.iter().cloned().map(Fact::StandbyUnfit));
+        facts.extend(receipt.standby_errors.iter().chain(&receipt.replica_errors).cloned().map(Fact::Risky));
         facts.extend(self.hold_objection(confirmed));
         facts.extend(source::objection(receipt.source, receipt.source_detail.as_deref()));
         if !receipt.servers.is_empty() {
@@ -193,14 +192,12 @@ async fn observe(
         let (view, seen) = tokio::try_join!(Box::pin(status::of_pipeline(config, pipeline)), Seen::read(&route))?;
         Ok(Observed { route, view, seen })
     };
-    let mut route = Route::open(config, &slices[0])?;
-    if let Some(EarlierState { scratch, .. }) = earlier {
-        (route.whole_sink, route.codecs) = (Arc::clone(&scratch.whole_sink), scratch.codecs.clone());
-    }
+    let route = Route::open(config, &slices[0])?;
+    let state = earlier.map_or(&route, |earlier| &earlier.scratch);
     let (observed, contents, review) = tokio::try_join!(
         try_join_all(slices.iter().map(one)),
-        contents(&route),
-        Box::pin(standby::review(config, &route))
+        contents(state),
+        Box::pin(standby::review(config, &route, state))
     )?;
     let mut receipt = Receipt { contents, storage: review.storage, ..Receipt::new(&slices[0]) };
     if let Some(earlier) = earlier {
@@ -337,15 +334,15 @@ async fn contents(route: &Route) -> Result<Contents> {
 fn check_contents(route: &Route, receipt: &mut Receipt) {
     let known = pins::known(&route.local).filter(|_| !receipt.source_used).unwrap_or_default();
     let mut replaced = receipt.contents.replaced_since(&known);
-    replaced.retain(|kind| ["host", "user"].contains(kind));
+    replaced.retain(|kind| NEEDED.contains(kind));
     if !replaced.is_empty() {
-        receipt.standby_errors.push(format!(
+        receipt.replica_errors.push(format!(
             "the replica has other keys than this pipeline first saw, and no rotation explains it: {}; \
-  `promote --at` takes them from the journal",
+             `promote --at` takes them from the journal",
             replaced.join(", ")
         ));
     }
-    let is_checked = receipt.held_left_out && receipt.contents.items.is_some();
+    let is_checked = !receipt.catches_up() && receipt.contents.items.is_some();
     for class in [Class::Roles, Class::Users].map(Class::name) {
         if is_checked && !receipt.contents.classes.contains_key(class) {
             receipt.warn(format!("this state has no {class}; the damage may have begun earlier"));

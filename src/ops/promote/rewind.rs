@@ -3,7 +3,7 @@
 //! The preview restores that state into a scratch backend, and adds the newer locks. So every frame has been read, and
 //! the result checked, before the replica changes. The promotion then copies the differences, as `clone` does.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use driftless_core::convert::Codec;
@@ -12,7 +12,6 @@ use driftless_core::model::{Batch, Changes, Checkpoint, Claim, Commit, Damage, H
 use driftless_core::pages::each_row;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
-use driftless_engine::admit::Permissions;
 use driftless_engine::plan;
 use driftless_engine::status::StatusHandle;
 use driftless_journal::Reader;
@@ -46,8 +45,8 @@ pub(super) struct EarlierState {
     _folder: Scratch,
 }
 
-/// The newer locks, as bodies of the scratch backend.
-type Locks = BTreeMap<Vec<u8>, Vec<u8>>;
+/// Items that stay although the earlier state lacks them, as bodies of the scratch backend.
+type Kept = BTreeMap<Vec<u8>, Vec<u8>>;
 
 impl EarlierState {
     /// Restores the state that the source of `route` had at the time `at`. Changes neither side.
@@ -66,7 +65,9 @@ impl EarlierState {
         let restored = waiting("the journal to restore that state", restoring.with_subscriber(NoSubscriber::default()))
             .await?
             .ok_or_else(Error::stopped)?;
-        let reached = status::inspect(route).await?.map(|record| record.frontier().tail()).unwrap_or_default();
+        let record = status::inspect(route).await?;
+        let keeps_foreign = record.as_ref().is_some_and(|one| one.foreign) && !(fill.prune || config.permissions.prune);
+        let reached = record.map(|record| record.frontier().tail()).unwrap_or_default();
         if !restored.later && !shared::captured(config, &fill)?.is_some_and(|end| end.covers_open_partitions(&reached))
         {
             return Err(Error::config(
@@ -74,88 +75,80 @@ impl EarlierState {
             ));
         }
         let scratch = Route::open(config, &fill)?;
-        let ((rewind, locks), unread) = compare(config, route, &scratch, at.as_microsecond()).await?;
+        let (rewind, kept, unread) = compare(config, route, &scratch, at.as_microsecond(), keeps_foreign).await?;
         let refusal = rewind.rotated.as_ref().map(|kind| {
             format!("the {kind} authority was rotated since, and agents trust its new keys; choose a later time")
         });
-        add_locks(&scratch, &locks).await?;
+        add(&scratch, &kept).await?;
         let unread = unread
             .map(|error| error.to_string())
             .or((!restored.later).then(|| format!("the journal has nothing after {at}, and may have stopped earlier")));
         let warning = unread.map(|why| format!("newer locks may be missing: {why}"));
-        Ok(Self {
-            at,
-            is_complete: restored.later,
-            consequences: rewind.consequences(),
-            warning,
-            refusal,
-            scratch,
-            _folder: folder,
-        })
+        let consequences = rewind.consequences();
+        Ok(Self { at, is_complete: restored.later, consequences, warning, refusal, scratch, _folder: folder })
     }
 
     /// Makes the replica of `pipeline` equal to this state. May be repeated.
     pub(super) async fn write(&self, config: &Config, pipeline: &Pipeline) -> Result<()> {
-        let copy = Pipeline { src: Arc::clone(&self.scratch.pipeline.dst), ..pipeline.clone() };
-        let mut route = Route::between(config, &copy, config.open_source(&copy)?)?;
+        let route = Route::reading(config, pipeline, Arc::clone(&self.scratch.pipeline.dst)).await?;
         let ownership = own(&route.local, &route.timing.limits).await?;
         // The pipeline's own lanes write it. That fences its process, and drops its positions.
         let gone = || Error::transient("another process has just removed the pipeline's record");
         let record = status::inspect(&route).await?.ok_or_else(gone)?;
-        route.scope = record.scope.clone();
         // After a crash, `run` must not take the half-written replica for one that needs a resync.
         let gap_in = Some(plan::generation(&record.checkpoints()));
-        hold::edit(&route, |_| {
-            Some(Hold { before: Some(self.at), gap_in, ..Hold::new(Damage::Rewind, Timestamp::now()) })
-        })
-        .await?;
+        let hold = Hold { before: Some(self.at), gap_in, ..Hold::new(Damage::Rewind, Timestamp::now()) };
+        hold::edit(&route, |_| Some(hold.clone())).await?;
         let status = StatusHandle::new(&pipeline.name);
         let mut work = work::pipeline(&route, config, ownership.owner().clone(), status, CancellationToken::new());
-        work.settings.permissions = Permissions {
-            starts_with_diff: true,
-            replace_copy: true,
-            prune: true,
-            takeover: true,
-            ..Permissions::default()
-        };
-
+        // The scratch backend has the foreign items that must stay.
+        let allowed = &mut work.settings.permissions;
+        (allowed.starts_with_diff, allowed.replace_copy, allowed.prune, allowed.takeover) = (true, true, true, true);
         waiting("the replica to go back", Box::pin(copy::once(work, &route))).await.map(drop)
     }
 }
 
-/// Compares the state in `scratch` with the replica, and with the changes after the time `at`.
+/// Compares the state in `scratch` with the replica, and with the changes after the time `at`. Keeps the newer
+/// locks, and with `keeps_foreign` the items of the replica that are neither in that state nor among these changes.
 async fn compare(
     config: &Config,
     route: &Route,
     scratch: &Route,
     at: Micros,
-) -> Result<((Rewind, Locks), Option<Error>)> {
-    let (mut found, [of_source, of_scratch]) = (<(Rewind, Locks)>::default(), scratch.codecs.clone());
-    each_row(&*scratch.whole_sink, |row| found.0.earlier(row, &*of_scratch)).await?;
-    let now = wall_clock();
-    let later = move |(rewind, locks): &mut (Rewind, Locks), row: Row<'_>, codec: &dyn Codec| {
-        let mut body = Vec::new();
+    keeps_foreign: bool,
+) -> Result<(Rewind, Kept, Option<Error>)> {
+    let (mut found, [of_source, of_scratch]) = (<(Rewind, Kept, Kept)>::default(), scratch.codecs.clone());
+    let (mut earlier, now) = (HashSet::new(), wall_clock());
+    let note = |row: Row<'_>| {
+        earlier.extend(keeps_foreign.then(|| row.key.to_vec()));
+        found.0.earlier(row, &*of_scratch);
+    };
+    each_row(&*scratch.whole_sink, note).await?;
+    let later = move |(rewind, locks, foreign): &mut (Rewind, Kept, Kept), row: Row<'_>, codec: &dyn Codec, stays| {
+        foreign.remove(row.key);
         let has_expired = row.op == Op::Put && codec.expired(row, now).unwrap_or(true);
-        if !has_expired
-            && rewind.later(row, codec)
-            && codec.item(row).and_then(|item| of_scratch.encode(row, &item, now, &mut body)).is_ok()
+        let (is_lock, mut body) = (!has_expired && rewind.later(row, codec), Vec::new());
+        if (is_lock || stays) && codec.item(row).and_then(|item| of_scratch.encode(row, &item, now, &mut body)).is_ok()
         {
-            locks.insert(row.key.to_vec(), body);
+            if is_lock { locks } else { foreign }.insert(row.key.to_vec(), body);
         }
     };
-    each_row(&*route.sink.store, |row| later(&mut found, row, &*route.codecs[1])).await?;
+    let is_foreign = |key: &[u8]| keeps_foreign && !earlier.contains(key);
+    each_row(&*route.sink.store, |row| later(&mut found, row, &*route.codecs[1], is_foreign(row.key))).await?;
     let changes = move |found: &mut _, batch: &Batch| {
-        batch.rows().filter(|row| row.at > at).for_each(|row| later(found, row, &*of_source))
+        batch.rows().filter(|row| row.at > at).for_each(|row| later(found, row, &*of_source, false))
     };
-    Log::of(config, &route.pipeline)?.fold(move |disk, keys| Reader::at_time(disk, keys, at + 1), found, changes).await
+    let open = move |disk, keys| Reader::at_time(disk, keys, at + 1);
+    let ((rewind, locks, foreign), unread) = Log::of(config, &route.pipeline)?.fold(open, found, changes).await?;
+    Ok((rewind, foreign.into_iter().chain(locks).collect(), unread))
 }
 
-async fn add_locks(scratch: &Route, locks: &Locks) -> Result<()> {
+async fn add(scratch: &Route, kept: &Kept) -> Result<()> {
     let (mut rows, mut changes) = (Batch::unpooled(), Changes::default());
     let table = rows.table(&Arc::default());
-    locks.iter().for_each(|(key, body)| rows.push(Op::Put, false, table, key, body, 0));
+    kept.iter().for_each(|(key, body)| rows.push(Op::Put, false, table, key, body, 0));
     let batch = changes.hold(&Arc::new(rows));
-    for index in 0..locks.len() as u32 {
+    for index in 0..kept.len() as u32 {
         changes.pick(batch, index);
     }
     let (pipeline, owner, scope) = (scratch.id.clone(), Owner("promote".into()), scratch.scope.clone());

@@ -45,12 +45,17 @@ impl Case {
         let items: Vec<_> = (0..12).map(|n| item(&user(n), &json!({"kind": "user"}))).chain(cluster_items()).collect();
         let (source, sink) = (side(&site, from, name, Some(&items)), side(&site, to, &format!("{name}_dst"), None));
         let yaml = format!("name: {name}\nsrc: {}\ndst: {}\n{more}", source.yaml(), sink.yaml());
-        site.configure(&yaml);
+        Self { site, source, sink, items, yaml }.run()
+    }
+
+    fn run(self) -> (Self, Running) {
+        let Self { site, source, yaml, .. } = &self;
+        site.configure(yaml);
         let running = site.start("run", &[]);
         site.wait("the journal has a snapshot", PATIENCE, || site.log().contains("has a new snapshot"));
         source.set("/roles/late", "planted-role");
         site.until_caught_up(PATIENCE);
-        (Self { site, source, sink, items, yaml }, running)
+        (self, running)
     }
 
     fn sqlite(name: &str, more: &str) -> (Self, Running) {
@@ -223,7 +228,7 @@ fn a_hold_survives_a_takeover_and_resume_accepts_it_once() {
     assert_says(
         &other.run("promote", &["--at", hold["before"].as_str().unwrap()]),
         2,
-        &["deletions reached the replica", "--force"],
+        &["deletions may have reached the replica", "--force"],
     );
     assert_eq!((held(&other), case.users()), (hold, users));
     case.site.done("resume", &[]);
@@ -400,4 +405,67 @@ fn raw_tables_may_have_the_brake() {
     site.done("resume", &[]);
     site.until_caught_up(PATIENCE);
     source.assert_in(&sink);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_stop_just_after_a_trip_records_the_hold() {
+    let (case, running) = Case::sqlite("held-stop", "");
+    running.stop(PATIENCE);
+    case.source.set("/locks/before", LOCK);
+    (0..12).for_each(|n| case.source.unset(&user(n)));
+    // These changes are one batch, so the brake has tripped when the lock is committed.
+    let running = case.site.start_until("commit-built", 1);
+    running.tell_to_stop();
+    running.thaw();
+    assert!(running.ended(PATIENCE).success(), "{}", case.site.log());
+    assert_eq!(case.site.status()["state"], "held", "{}", case.site.log());
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn the_resync_for_another_number_of_lanes_is_braked() {
+    let (case, running) = Case::start("held_lanes", ["sqlite", "dynamodb"], "lanes: 3");
+    running.stop(PATIENCE);
+    (0..12).for_each(|n| case.source.unset(&user(n)));
+    case.site.configure(&case.yaml.replace("lanes: 3", "lanes: 2"));
+    let _running = case.site.start("run", &[]);
+    assert_eq!((&held(&case.site)["gap_in"], case.users()), (&json!(1), 12));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn without_a_journal_an_overwritten_replica_needs_force() {
+    let (case, running) = Case::sqlite("held-overwritten", "");
+    case.source.set(&user(0), "planted-ransom");
+    case.site.until_caught_up(PATIENCE);
+    case.source.set(HOST, "planted-ransom");
+    let hold = held(&case.site);
+    running.stop(PATIENCE);
+    std::fs::remove_dir_all(case.site.folder().join("state/held-overwritten/journal")).unwrap();
+    let at = hold["before"].as_str().unwrap();
+    assert_says(&case.site.run("promote", &["--at", at]), 2, &["overwrites", "--force"]);
+    for result in ["PROMOTED", "is the live backend since"] {
+        assert_says(&case.site.run("promote", &["--at", at, "--force"]), 0, &[result]);
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_rewind_keeps_foreign_items_unless_told_to_prune() {
+    for prune in [false, true] {
+        let site = Site::new("rewind-foreign", "");
+        let source = side(&site, "sqlite", "src", Some(&cluster_items()));
+        let sink = side(&site, "sqlite", "dst", Some(&[item("/roles/foreign", &json!({}))]));
+        let yaml = format!("src: {}\ndst: {}\nforce: true\n", source.yaml(), sink.yaml());
+        let (case, _running) = Case { site, source, sink, items: Vec::new(), yaml }.run();
+        let (before, at) = (case.sink.dump(now_us()), case.moment());
+        case.source.set("/roles/too-late", "planted-role");
+        case.site.until_caught_up(PATIENCE);
+        case.site.configure(&format!("{}prune: {prune}", case.yaml));
+        case.site.done("promote", &["--at", &at]);
+        assert_eq!(case.sink.keys("/roles/").contains("/roles/foreign"), !prune);
+        case.source.unset("/roles/too-late");
+        assert_same(&if prune { case.source.dump(now_us()) } else { before }, &case.sink.dump(now_us()));
+    }
 }
