@@ -14,9 +14,11 @@ use crate::cli::print::{Printer, columns, number};
 use crate::cli::{progress, signals};
 use crate::config::{Config, Pipeline};
 use crate::ops::journal::Bound;
+use crate::ops::local::Local;
 use crate::ops::outcome::{PlannedChanges, Replayed, Restored};
 use crate::ops::replay::{self, ReplayOptions, dry_run};
 use crate::ops::restore;
+use crate::ops::shared::Log;
 
 pub(super) async fn replay(config: Config, options: &Replay, printer: Printer) -> Result<Exit> {
     let wanted = ReplayOptions {
@@ -27,7 +29,7 @@ pub(super) async fn replay(config: Config, options: &Replay, printer: Printer) -
     };
     if options.dry_run {
         for pipeline in &config.pipelines {
-            let (whole, planned) = dry_run(&config, pipeline, &wanted).await?;
+            let (whole, planned) = dry_run(&config, pipeline, &open(&config, pipeline, "replay")?, &wanted).await?;
             let mut value = to_json(&whole)?;
             value["classes"] = to_json(&planned)?;
             printer.event("dry_run", &value, &dry_run_text(&whole, &planned))?;
@@ -35,8 +37,8 @@ pub(super) async fn replay(config: Config, options: &Replay, printer: Printer) -
         return Ok(Exit::Done);
     }
     let stop = signals::listen()?;
-    each(&config, "replay", printer, replayed, |pipeline, status| {
-        replay::replay(&config, pipeline, &wanted, status, stop.clone())
+    each(&config, "replay", printer, replayed, async |pipeline, log, status| {
+        replay::replay(&config, pipeline, log, &wanted, status, stop.clone()).await
     })
     .await
 }
@@ -44,25 +46,43 @@ pub(super) async fn replay(config: Config, options: &Replay, printer: Printer) -
 pub(super) async fn restore(config: Config, options: &Restore, printer: Printer) -> Result<Exit> {
     let at: Bound = options.at.parse()?;
     let stop = signals::listen()?;
-    each(&config, "restore", printer, restored, |pipeline, status| {
-        restore::restore(&config, pipeline, &at, options.force, status, stop.clone())
+    each(&config, "restore", printer, restored, async |pipeline, log, status| {
+        restore::restore(&config, pipeline, log, &at, options.force, status, stop.clone()).await
     })
     .await
 }
 
+/// Opens the history of a pipeline. Fails if there is none, or if it belongs to another source.
+fn open(config: &Config, pipeline: &Pipeline, verb: &str) -> Result<Log> {
+    let log = Log::of(config, pipeline)?;
+    // Two configurations without a `name` use the same journal, which holds the changes of only one source.
+    let captured = Local::new(&config.state_dir, pipeline.reader.as_str()).sides();
+    let captured = captured.lines().next().unwrap_or_default();
+    let source = config.open_source(pipeline)?;
+    if pipeline.has_default_name() && !captured.is_empty() && captured != source.place {
+        return Err(Error::config(format!(
+            "cannot {verb} {}: the journal belongs to {captured}, but `src` is {}; set `name` and `state_dir` to \
+             those of the pipeline that wrote the journal",
+            pipeline.name, source.place
+        )));
+    }
+    Ok(log)
+}
+
 /// Runs `work` for each pipeline, and shows its progress and its result. Fails if `work` was stopped before its end.
-async fn each<'c, T: Serialize, F: Future<Output = Result<Option<T>>>>(
-    config: &'c Config,
+async fn each<T: Serialize>(
+    config: &Config,
     verb: &str,
     printer: Printer,
     to_text: fn(&T, f64) -> String,
-    work: impl Fn(&'c Pipeline, StatusHandle) -> F,
+    work: impl AsyncFn(&Pipeline, &Log, StatusHandle) -> Result<Option<T>>,
 ) -> Result<Exit> {
     for pipeline in &config.pipelines {
         let begun = Instant::now();
         let name = &pipeline.name;
         let status = StatusHandle::new(name);
-        let working = Box::pin(work(pipeline, status.clone()));
+        let log = open(config, pipeline, verb)?;
+        let working = Box::pin(work(pipeline, &log, status.clone()));
         let done = progress::during(vec![status], !printer.json, working).await?.ok_or_else(|| {
             let only = if config.pipelines.len() > 1 { format!(" with `-p {name}`") } else { String::new() };
             Error::transient(format!(

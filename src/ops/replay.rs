@@ -19,6 +19,7 @@ use crate::ops::journal::Bound;
 use crate::ops::outcome::{PlannedChanges, Replayed};
 use crate::ops::past::{PastRun, seek, speed, time_range};
 use crate::ops::route::Route;
+use crate::ops::shared::Log;
 use crate::ops::view::positions;
 
 /// What to replay.
@@ -51,12 +52,13 @@ impl ReplayOptions {
 pub(crate) async fn replay(
     config: &Config,
     pipeline: &Pipeline,
+    log: &Log,
     options: &ReplayOptions,
     status: StatusHandle,
     stop: CancellationToken,
 ) -> Result<Option<Replayed>> {
     let speed = options.speed.as_deref().map_or(Ok(Speed::Max), speed)?;
-    let work = PastRun::new(config, pipeline, "replay", options.force)?;
+    let work = PastRun::new(config, pipeline, log, "replay", options.force)?;
     let request = options.request();
     let (covers, begins) = match work.unfinished(&request).await? {
         Some(covers) => (covers, false),
@@ -75,9 +77,10 @@ pub(crate) async fn replay(
 pub(crate) async fn dry_run(
     config: &Config,
     pipeline: &Pipeline,
+    log: &Log,
     options: &ReplayOptions,
 ) -> Result<(Replayed, Vec<PlannedChanges>)> {
-    let work = PastRun::new(config, pipeline, "replay", options.force)?;
+    let work = PastRun::new(config, pipeline, log, "replay", options.force)?;
     let covers = find(&work, options, options.request()).await?;
     let (found, past, route) = open(&work, &covers, Speed::Max).await?;
 

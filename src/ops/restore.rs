@@ -17,6 +17,7 @@ use crate::config::{Config, Pipeline};
 use crate::ops::journal::Bound;
 use crate::ops::outcome::Restored;
 use crate::ops::past::{PastRun, seek};
+use crate::ops::shared::Log;
 use crate::ops::view::positions;
 
 /// Restores the state at `at`. Returns `None` if told to stop before the end. The same command then continues where it
@@ -28,12 +29,13 @@ use crate::ops::view::positions;
 pub(crate) async fn restore(
     config: &Config,
     pipeline: &Pipeline,
+    log: &Log,
     at: &Bound,
     force: bool,
     status: StatusHandle,
     stop: CancellationToken,
 ) -> Result<Option<Restored>> {
-    let work = PastRun::new(config, pipeline, "restore", force)?;
+    let work = PastRun::new(config, pipeline, log, "restore", force)?;
     let request = format!("restore --at {at}");
     let (covers, begins) = match work.unfinished(&request).await? {
         Some(covers) => (covers, false),

@@ -94,6 +94,7 @@ pub(crate) fn reader(
 }
 
 /// A journal on the disk, opened for reading while another process may write it.
+#[derive(Clone)]
 pub(crate) struct Log {
     /// The journal's name. It is that of its reader.
     pub name: String,

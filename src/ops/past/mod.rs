@@ -34,7 +34,7 @@ pub(super) struct PastRun<'c> {
     pub(super) configured: &'c Configured,
     /// `replay` or `restore`.
     pub(super) verb: &'static str,
-    pub(super) log: Log,
+    pub(super) log: &'c Log,
     pub(super) id: PipelineId,
     /// Whether the user passed `--force`.
     pub(super) force: bool,
@@ -43,30 +43,23 @@ pub(super) struct PastRun<'c> {
 }
 
 impl<'c> PastRun<'c> {
-    /// Finds the journal of a pipeline. Changes nothing.
+    /// Prepares a run that reads `log`. Changes nothing.
     ///
     /// # Errors
-    /// Config, if the pipeline has no journal, or if the journal belongs to another source. Also if a configured
-    /// pipeline is named `<pipeline>-<verb>`, because this command saves its progress under that name.
-    pub(super) fn new(config: &'c Config, configured: &'c Configured, verb: &'static str, force: bool) -> Result<Self> {
+    /// Config, if a configured pipeline is named `<pipeline>-<verb>`: this command saves its progress under that name.
+    pub(super) fn new(
+        config: &'c Config,
+        configured: &'c Configured,
+        log: &'c Log,
+        verb: &'static str,
+        force: bool,
+    ) -> Result<Self> {
         let name = name(&configured.name, verb);
         if config.pipelines.iter().any(|pipeline| pipeline.name == name) {
             return Err(Error::config(format!(
                 "cannot {verb} {}: this command saves its progress under the name {name}, but a pipeline already has \
                  that name; rename that pipeline",
                 configured.name
-            )));
-        }
-        let log = Log::of(config, configured)?;
-        // Two configurations without a `name` use the same journal, which holds the changes of only one source.
-        let captured = Local::new(&config.state_dir, configured.reader.as_str()).sides();
-        let captured = captured.lines().next().unwrap_or_default();
-        let source = config.open_source(configured)?;
-        if configured.has_default_name() && !captured.is_empty() && captured != source.place {
-            return Err(Error::config(format!(
-                "cannot {verb} {}: the journal belongs to {captured}, but `src` is {}; set `name` and `state_dir` to \
-                 those of the pipeline that wrote the journal",
-                configured.name, source.place
             )));
         }
         let may_hold_data = force || verb == "replay";

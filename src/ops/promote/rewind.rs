@@ -61,7 +61,8 @@ impl EarlierState {
         let folder = Scratch::new(&route.local, "rewind")?.ok_or_else(busy)?;
         let fill = Pipeline { dst: folder.backend()?, ..route.pipeline.clone() };
         let (bound, status) = (Bound::Time(at.as_microsecond()), StatusHandle::new(&fill.name));
-        let restoring = Box::pin(restore(config, &fill, &bound, false, status, CancellationToken::new()));
+        let log = Log::of(config, &fill)?;
+        let restoring = Box::pin(restore(config, &fill, &log, &bound, false, status, CancellationToken::new()));
         // Its log lines would read as if the replica were written.
         let restored = waiting("the journal to restore that state", restoring.with_subscriber(NoSubscriber::default()))
             .await?
