@@ -22,7 +22,7 @@ use crate::ops::shared::Log;
 
 pub(super) async fn replay(config: Config, options: &Replay, printer: Printer) -> Result<Exit> {
     let wanted = ReplayOptions {
-        from: options.from.parse()?,
+        since: options.since.parse()?,
         until: options.until.as_deref().map(str::parse).transpose()?,
         speed: options.speed.clone(),
         force: options.force,

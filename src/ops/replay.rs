@@ -26,7 +26,7 @@ use crate::ops::view::positions;
 #[derive(Clone, Debug)]
 pub(crate) struct ReplayOptions {
     /// Where to start: after everything that was committed up to a time, or after a position.
-    pub from: Bound,
+    pub since: Bound,
     /// Where to end; if missing, at the current end of the journal.
     pub until: Option<Bound>,
     /// Speed of the replay, relative to the commit times: `max`, or a factor such as `10x`.
@@ -38,8 +38,8 @@ pub(crate) struct ReplayOptions {
 impl ReplayOptions {
     fn request(&self) -> String {
         match &self.until {
-            Some(until) => format!("replay --from {} --until {until}", self.from),
-            None => format!("replay --from {}", self.from),
+            Some(until) => format!("replay --since {} --until {until}", self.since),
+            None => format!("replay --since {}", self.since),
         }
     }
 }
@@ -148,16 +148,16 @@ async fn open(work: &PastRun<'_>, covers: &HistoryRange, speed: Speed) -> Result
 
 /// Finds the start and the end of the replay in the journal as it is now.
 async fn find(work: &PastRun<'_>, options: &ReplayOptions, request: String) -> Result<HistoryRange> {
-    let (from, until) = (options.from.clone(), options.until.clone());
+    let (since, until) = (options.since.clone(), options.until.clone());
     let ends = work.reading(move |disk, keys| {
         let through = Reader::settled(&**disk);
-        let begin = locate(disk, keys, &from, through)?;
+        let begin = locate(disk, keys, &since, through)?;
         let end = match until {
             Some(until) => locate(disk, keys, &until, through)?,
             None => find_point(disk, keys, &Resolved::End, through)?,
         };
         if !end.at.covers(&begin.at) {
-            return Err(Error::config("`--until` is before `--from`"));
+            return Err(Error::config("`--until` is before `--since`"));
         }
         Ok((begin, end.at))
     });

@@ -24,12 +24,12 @@ fn from_place_to_place(past: &Past) {
     // This destination was restored from the same cluster, so it has that cluster's authorities, but no
     // record of its origin.
     let dst = restored(past, "times", 0);
-    let refused = past.site.run("replay", &["--from", at(0), "--until", at(2)]);
+    let refused = past.site.run("replay", &["--since", at(0), "--until", at(2)]);
     assert_eq!(refused.code, Some(2), "{}", refused.stderr);
     assert!(refused.stderr.contains("authorities") && refused.stderr.contains("--force"), "{}", refused.stderr);
     past.assert_is(&dst, &past.moments[0]);
 
-    let done = past.site.done("replay", &["--from", at(0), "--until", at(2), "--force"]);
+    let done = past.site.done("replay", &["--since", at(0), "--until", at(2), "--force"]);
     past.assert_is(&dst, &past.moments[2]);
     assert!(done["changes"].as_u64() > Some(0), "{done}");
     for (time, low, high) in [("first", at(0), at(1)), ("last", at(1), at(2))] {
@@ -38,20 +38,20 @@ fn from_place_to_place(past: &Past) {
     }
     // By position, and then without an end: to the end of the journal.
     let behind = done["until"].as_str().unwrap();
-    past.site.done("replay", &["--from", behind, "--until", at(3), "--force"]);
+    past.site.done("replay", &["--since", behind, "--until", at(3), "--force"]);
     past.assert_is(&dst, &past.moments[3]);
-    past.site.done("replay", &["--from", at(3), "--force"]);
+    past.site.done("replay", &["--since", at(3), "--force"]);
     let now = now_us();
     assert_eq!(past.source.dump(now), dst.dump(now));
 
     // The first replay left no record, so the same replay works again.
     let dst = restored(past, "again", 0);
     for _ in 0..2 {
-        let again = past.site.done("replay", &["--from", at(0), "--until", at(2), "--force"]);
+        let again = past.site.done("replay", &["--since", at(0), "--until", at(2), "--force"]);
         assert_eq!(again["changes"], done["changes"]);
         past.assert_is(&dst, &past.moments[2]);
     }
-    let backwards = past.site.run("replay", &["--from", at(2), "--until", at(0), "--force"]);
+    let backwards = past.site.run("replay", &["--since", at(2), "--until", at(0), "--force"]);
     assert_eq!(backwards.code, Some(2), "{}", backwards.stderr);
     assert!(backwards.stderr.contains("before"), "{}", backwards.stderr);
 }
@@ -79,7 +79,7 @@ fn a_dry_run_counts_changes_and_writes_nothing() {
     let dst = past.empty("dst");
     past.aim(&dst, "exclude: [\"/tokens/\"]");
     let (from, until) = (past.moments[0].at.as_str(), past.moments[1].at.as_str());
-    let told = past.site.done("replay", &["--from", from, "--until", until, "--dry-run"]);
+    let told = past.site.done("replay", &["--since", from, "--until", until, "--dry-run"]);
     let Db::Sqlite(db) = &dst else { unreachable!() };
     assert!(!db.folder.exists());
     assert_eq!((told["event"].as_str(), told["changes"].as_u64()), (Some("dry_run"), Some(7)), "{told}");
@@ -89,7 +89,7 @@ fn a_dry_run_counts_changes_and_writes_nothing() {
         serde_json::json!([{ "what": "/apps/", "puts": 4, "patches": 0, "deletes": 1, "clears": 0 }]),
         "{told}"
     );
-    let shown = past.site.run("replay", &["--from", from, "--until", until, "--dry-run"]).stdout;
+    let shown = past.site.run("replay", &["--since", from, "--until", until, "--dry-run"]).stdout;
     assert!(shown.contains("/apps/") && !shown.contains(PLANTED), "{shown}");
     assert!(!db.folder.exists());
 }
@@ -105,7 +105,7 @@ fn a_replay_keeps_its_speed_and_continues_after_a_kill() {
     });
     let at = |moment: usize| past.moments[moment].at.as_str();
     let dst = restored(&past, "dst", 0);
-    let range = ["--from", at(0), "--until", at(4), "--force"];
+    let range = ["--since", at(0), "--until", at(4), "--force"];
     let span = |done: &Value| {
         let time = |name: &str| done[name].as_str().unwrap().parse::<jiff::Timestamp>().unwrap();
         (time("last") - time("first")).total(jiff::Unit::Second).unwrap()
@@ -122,7 +122,7 @@ fn a_replay_keeps_its_speed_and_continues_after_a_kill() {
     program.kill();
     dst.recover();
     assert_ne!(dst.residue(), "", "the replay must not have ended before the kill");
-    let refused = past.site.run("replay", &["--from", at(0), "--until", at(3)]);
+    let refused = past.site.run("replay", &["--since", at(0), "--until", at(3)]);
     assert_eq!(refused.code, Some(2), "{}", refused.stderr);
     assert!(refused.stderr.contains("is not finished"), "{}", refused.stderr);
     let filters = past.site.run("replay", &range[..4]);
@@ -135,11 +135,11 @@ fn a_replay_keeps_its_speed_and_continues_after_a_kill() {
     past.site.wait("the destination has the first changes", PATIENCE, || dst.dump(now_us()) == past.moments[1].lines);
     program.kill();
     dst.recover();
-    let other = ["--from", at(1), "--until", at(3)];
+    let other = ["--since", at(1), "--until", at(3)];
     assert_eq!(past.site.run("replay", &other).code, Some(2));
     past.site.done("replay", &[&other[..], &["--force"]].concat());
     past.assert_is(&dst, &past.moments[3]);
-    past.site.done("replay", &["--from", at(3), "--until", at(4), "--force"]);
+    past.site.done("replay", &["--since", at(3), "--until", at(4), "--force"]);
     past.assert_is(&dst, &past.moments[4]);
     let readers = past.site.done("journal ls", &[])["readers"].clone();
     assert_eq!(readers.as_array().unwrap().len(), 1, "no replay must leave a reader behind: {readers}");
@@ -172,11 +172,11 @@ fn a_partial_update_needs_the_state_before_it() {
         1
     });
     let at = |moment: usize| past.moments[moment].at.as_str();
-    let told = past.site.done("replay", &["--from", at(0), "--until", at(2), "--dry-run"]);
+    let told = past.site.done("replay", &["--since", at(0), "--until", at(2), "--dry-run"]);
     assert_eq!(told["classes"][0]["patches"], 2, "{told}");
     let pg = Db::Pg(PgDb::empty(pg::secondary(), "replay_toast"));
     past.aim(&pg, "");
-    let stopped = past.site.run("replay", &["--from", at(0), "--until", at(2)]);
+    let stopped = past.site.run("replay", &["--since", at(0), "--until", at(2)]);
     assert_eq!(stopped.code, Some(1), "{}", stopped.stderr);
     assert!(stopped.stderr.contains("restore --at"), "{}", stopped.stderr);
 
@@ -184,7 +184,7 @@ fn a_partial_update_needs_the_state_before_it() {
     past.aim(&pg, "");
     past.site.done("restore", &["--at", at(0)]);
     past.assert_is(&pg, &past.moments[0]);
-    past.site.done("replay", &["--from", at(0), "--until", at(2), "--force"]);
+    past.site.done("replay", &["--since", at(0), "--until", at(2), "--force"]);
     past.assert_is(&pg, &past.moments[2]);
 }
 
@@ -198,13 +198,13 @@ fn replay_refuses_a_destination_that_follows_its_source() {
     past.aim(&dst, "");
     let now = now_us();
     assert_eq!(dst.dump(now), past.source.dump(now), "the destination must be the replica that `run` made");
-    let refused = past.site.run("replay", &["--from", &past.moments[0].at, "--until", &past.moments[1].at]);
+    let refused = past.site.run("replay", &["--since", &past.moments[0].at, "--until", &past.moments[1].at]);
     assert_eq!(refused.code, Some(2), "{}", refused.stderr);
     assert!(refused.stderr.contains("is the replica of pipeline"), "{}", refused.stderr);
     assert_eq!(dst.dump(now), past.source.dump(now));
 
     // With `--force`, the replay runs. The replica then notices that the destination is no longer its copy.
-    past.site.done("replay", &["--from", &past.moments[0].at, "--until", &past.moments[1].at, "--force"]);
+    past.site.done("replay", &["--since", &past.moments[0].at, "--until", &past.moments[1].at, "--force"]);
     assert_ne!(dst.dump(now), past.source.dump(now));
     let src = past.source.yaml();
     past.site.configure(&format!("name: s\nsrc: {src}\ndst: {}\njournal: {{ enabled: true }}\n", dst.yaml()));

@@ -365,7 +365,7 @@ fn raw_tables_can_be_restored_and_replayed_with_partial_updates() {
     let dst = first.unwrap();
     site.configure(&yaml("postgresql://user@127.0.0.1:1/none", &dst.url()));
     for (from, until) in [(0, 3), (3, 5)] {
-        let done = site.done("replay", &["--from", &moments[from].at, "--until", &moments[until].at]);
+        let done = site.done("replay", &["--since", &moments[from].at, "--until", &moments[until].at]);
         assert_eq!(raw(&dst), moments[until].lines[0], "{done}");
     }
 }

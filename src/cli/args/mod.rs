@@ -139,8 +139,8 @@ journal.")]
     Capture(Target),
     /// Write the changes of a past period from the journal into the destination
     #[command(after_help = "\
-Applies the configured filters, and does not contact the source. --from is a time (2026-04-01T12:10:30Z), or a \
-position as `status` and `journal show` print it. The destination must hold the state at --from: `restore --at` \
+Applies the configured filters, and does not contact the source. --since is a time (2026-04-01T12:10:30Z), or a \
+position as `status` and `journal show` print it. The destination must hold the state at --since: `restore --at` \
 creates it. If a replay is interrupted, run it again, and it continues. When it is done, it removes its own records \
 from the destination.\n\n\
 With --json the last line is {\"event\":\"done\",\"name\":…,\"changes\":…,\"first\":…,\"last\":…,…}.")]
@@ -305,7 +305,7 @@ pub(crate) struct Replay {
     pub target: Target,
     /// Begin with the first change after this time or position
     #[arg(long, value_name = "TIME|POSITION")]
-    pub from: String,
+    pub since: String,
     /// End with the last change up to this time or position; by default at the current end of the journal
     #[arg(long, value_name = "TIME|POSITION")]
     pub until: Option<String>,

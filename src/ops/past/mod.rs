@@ -250,7 +250,7 @@ impl<'c> PastRun<'c> {
             return error.during(self.attempt());
         }
         Error::corrupt(format!(
-            "cannot {}: the destination does not hold the state at `--from`; create that state first with \
+            "cannot {}: the destination does not hold the state at `--since`; create that state first with \
              `driftless restore --at` ({error})",
             self.attempt()
         ))

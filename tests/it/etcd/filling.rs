@@ -222,7 +222,7 @@ fn restore_and_replay_into_etcd_leave_no_stream_records() {
     past.site.done("restore", &["--at", &first.at]);
     assert_near(&readable(&first.lines), &sink.dump(), false);
     assert_eq!(server.dump("/driftless/"), [], "no stream record must be left");
-    past.site.done("replay", &["--from", &first.at, "--until", &last.at, "--force"]);
+    past.site.done("replay", &["--since", &first.at, "--until", &last.at, "--force"]);
     assert_near(&readable(&last.lines), &sink.dump(), false);
     assert_eq!(server.dump("/driftless/"), []);
     // A destination with data is not overwritten without `--force`.

@@ -222,7 +222,7 @@ fn the_past_goes_from_a_journal_into_a_topic_and_from_a_topic_into_a_journal() {
 
     let replayed = name("replayed");
     aim(&chain.capture, &chain.topic, &source, &broker.yaml(&replayed, ""));
-    chain.capture.done("replay", &["--from", &from]);
+    chain.capture.done("replay", &["--since", &from]);
     let ops: Vec<_> =
         broker.records(&replayed).iter().filter_map(|one| Some(one.value["op"].as_str()?.to_owned())).collect();
     assert_eq!((ops.iter().filter(|op| *op == "c").count(), ops.len()), (12, 14), "{ops:?}");

@@ -288,7 +288,7 @@ fn test_cluster_gets_no_secret_from_restore_or_replay() {
         site.done("restore", &["--at", &begin]);
         let own = item("/authorities/host/test.example.com", "its own");
         put(&replayed, &own);
-        let range = ["--from", &begin, "--until", &end];
+        let range = ["--since", &begin, "--until", &end];
         let refused = site.run("replay", &range);
         assert_eq!(refused.code, Some(2), "{}", refused.stderr);
         assert!(refused.stderr.contains("authorities"), "{}", refused.stderr);
