@@ -21,6 +21,7 @@ mod progress;
 mod receipt;
 mod signals;
 mod telemetry;
+mod test_cluster;
 mod user;
 mod watch;
 mod work;

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::cli::args::{Replay, Restore};
 use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, columns, number};
-use crate::cli::{progress, signals};
+use crate::cli::{progress, signals, test_cluster};
 use crate::config::{Config, Pipeline};
 use crate::ops::journal::Bound;
 use crate::ops::local::Local;
@@ -26,7 +26,10 @@ pub(super) async fn replay(config: Config, options: &Replay, printer: Printer) -
         until: options.until.as_deref().map(str::parse).transpose()?,
         speed: options.speed.clone(),
         force: options.force,
+        test_cluster: options.test_cluster,
     };
+    let config =
+        if options.test_cluster { test_cluster::configure(config, options.pseudonyms.as_deref())? } else { config };
     if options.dry_run {
         for pipeline in &config.pipelines {
             let (whole, planned) = dry_run(&config, pipeline, &open(&config, pipeline, "replay")?, &wanted).await?;

@@ -68,6 +68,13 @@ fn replace(entry: &Section<'_>) -> Result<Replace> {
         Some(names) => Some(names.iter().flat_map(|name| name.split('.')).map(str::to_owned).collect::<Vec<_>>()),
     };
     let removed = entry.boolean("remove")?.unwrap_or(false);
+    if entry.is_list("value")
+        && !removed
+        && let Some(path) = path
+    {
+        let json = serde_json::Value::from(entry.texts("value")?.unwrap_or_default()).to_string();
+        return Ok(Replace { prefix, with: Substitute::Field { path, json: Some(json) } });
+    }
     let with = match (path, entry.scalar("value")?, removed) {
         (_, Some(_), true) => return Err(entry.wrong("remove", "cannot be combined with `value`; use one of the two")),
         (_, None, false) => {

@@ -41,7 +41,7 @@ pub(crate) fn back_name(name: &str) -> String {
 /// Fails if the replica of a pipeline must not be copied back over its source.
 pub(super) fn refuse_one_way(one: &Pipeline) -> Result<()> {
     let refused = |why: String| Err(Error::config(format!("cannot reverse {}: {why}", one.name)));
-    let Rules { include, exclude, drop, profile, rename, replace } = &one.rules;
+    let Rules { include, exclude, drop, profile, rename, replace, pseudonyms: _ } = &one.rules;
     let one_way = [("profile", profile.is_some()), ("rename", !rename.is_empty()), ("replace", !replace.is_empty())];
     if let Some((key, _)) = one_way.iter().find(|(_, is_set)| *is_set) {
         return refused(format!("`{key}` changes the replica, so it must not be copied back over the original"));

@@ -2,6 +2,7 @@
 //!
 //! The changes pass through the configured filters. The destination must already have the state at the beginning of the
 //! range. `replay` does not check this in advance, but stops if the destination lacks a row that a change needs.
+//! With `--test-cluster`, it restores that state first.
 
 use std::sync::Arc;
 
@@ -33,14 +34,14 @@ pub(crate) struct ReplayOptions {
     pub speed: Option<String>,
     /// Whether to write even if the destination is the pipeline's copy, or holds another cluster.
     pub force: bool,
+    /// Whether the destination is a test cluster, which first gets the state at `since`.
+    pub test_cluster: bool,
 }
 
 impl ReplayOptions {
     fn request(&self) -> String {
-        match &self.until {
-            Some(until) => format!("replay --since {} --until {until}", self.since),
-            None => format!("replay --since {}", self.since),
-        }
+        let until = self.until.as_ref().map(|until| format!(" --until {until}")).unwrap_or_default();
+        format!("replay --since {}{until}{}", self.since, if self.test_cluster { " --test-cluster" } else { "" })
     }
 }
 
@@ -60,12 +61,18 @@ pub(crate) async fn replay(
     let speed = options.speed.as_deref().map_or(Ok(Speed::Max), speed)?;
     let work = PastRun::new(config, pipeline, log, "replay", options.force)?;
     let request = options.request();
-    let (covers, begins) = match work.unfinished(&request).await? {
+    let unfinished =
+        if options.test_cluster { work.resumable(&request).await? } else { work.unfinished(&request).await? };
+    let (covers, begins) = match unfinished {
         Some(covers) => (covers, false),
         None => (find(&work, options, request).await?, true),
     };
     let (found, past, route) = open(&work, &covers, speed).await?;
-    work.admit(&route, &covers, begins).await?;
+    if !(options.test_cluster && begins) {
+        work.admit(&route, &covers, begins).await?;
+    } else if !Box::pin(work.fill_test_cluster(&options.since, status.clone(), stop.clone())).await? {
+        return Ok(None);
+    }
     let done = work.run(route, &past, found.needs, status, stop).await?;
     Ok(done.then(|| replayed(pipeline, &covers, &found)))
 }

@@ -9,7 +9,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{HistoryRange, commit_time};
 use driftless_core::store::Store as _;
 use driftless_engine::status::StatusHandle;
-use driftless_journal::past::{Pages, Past, RecoveryPoint, Speed, base, survey};
+use driftless_journal::past::{Pages, Past, RecoveryPoint, Speed, Survey, base, survey};
 use driftless_journal::{Disk, Keys, Reader, Snapshot, snapshots};
 use tokio_util::sync::CancellationToken;
 
@@ -17,6 +17,7 @@ use crate::config::{Config, Pipeline};
 use crate::ops::journal::Bound;
 use crate::ops::outcome::Restored;
 use crate::ops::past::{PastRun, seek};
+use crate::ops::route::Route;
 use crate::ops::shared::Log;
 use crate::ops::view::positions;
 
@@ -47,7 +48,39 @@ pub(crate) async fn restore(
             "the journal may end before the requested time, so the restored state may lack the last changes"
         );
     }
-    let (span, number) = (work.span(&covers), covers.snapshot);
+    let Opened { found, snapshot, pages, past, route, needs } = open(&work, &covers).await?;
+    work.admit(&route, &covers, begins).await?;
+    if work.may_hold_data {
+        tracing::warn!("the restore keeps items that only the destination has");
+    }
+    let done = work.run(route, &past, needs, status, stop).await?;
+    Ok(done.then(|| Restored {
+        name: pipeline.name.clone(),
+        at: at.to_string(),
+        snapshot: snapshot.id,
+        snapshot_ended: commit_time(snapshot.ended_at),
+        items: pages.items(),
+        changes: found.changes,
+        last: found.last,
+        place: positions(&covers.end),
+        later: covers.later,
+    }))
+}
+
+/// A restore that is ready to run.
+pub(super) struct Opened {
+    found: Survey,
+    snapshot: Snapshot,
+    pub pages: Pages,
+    pub past: Arc<Past>,
+    pub route: Route,
+    /// The first frame that the journal must keep.
+    pub needs: u64,
+}
+
+/// Reads the snapshot and the changes once to check them, and opens a route to the destination.
+pub(super) async fn open(work: &PastRun<'_>, covers: &HistoryRange) -> Result<Opened> {
+    let (span, number) = (work.span(covers), covers.snapshot);
     let (found, pages, snapshot) = work
         .reading(move |disk, keys| {
             let found = survey(&span)?;
@@ -58,31 +91,15 @@ pub(crate) async fn restore(
             Ok((found, pages, snapshot))
         })
         .await?;
-    let items = pages.items();
-    let past = Past::new(work.span(&covers), Speed::Max);
+    let past = Past::new(work.span(covers), Speed::Max);
     let tables = pages.tables().await?;
-    let route = work.route(Arc::clone(&past), Arc::new(pages), &tables, &covers)?;
-    work.admit(&route, &covers, begins).await?;
+    let route = work.route(Arc::clone(&past), Arc::new(pages.clone()), &tables, covers)?;
     let needs = found.needs.min(snapshot.began);
-    if work.may_hold_data {
-        tracing::warn!("the restore keeps items that only the destination has");
-    }
-    let done = work.run(route, &past, needs, status, stop).await?;
-    Ok(done.then(|| Restored {
-        name: pipeline.name.clone(),
-        at: at.to_string(),
-        snapshot: snapshot.id,
-        snapshot_ended: commit_time(snapshot.ended_at),
-        items,
-        changes: found.changes,
-        last: found.last,
-        place: positions(&covers.end),
-        later: covers.later,
-    }))
+    Ok(Opened { found, snapshot, pages, past, route, needs })
 }
 
 /// Finds the snapshot and the end of the changes in the journal as it is now.
-async fn find(work: &PastRun<'_>, at: &Bound, request: String) -> Result<HistoryRange> {
+pub(super) async fn find(work: &PastRun<'_>, at: &Bound, request: String) -> Result<HistoryRange> {
     let at = at.clone();
     let found = work.reading(move |disk, keys| {
         let through = Reader::settled(&**disk);

@@ -122,6 +122,7 @@ fn every_filter_rule_is_parsed() {
                 field(&["d"], Some("-3")),
                 field(&["e"], None),
             ],
+            pseudonyms: None,
         }
     );
     assert!(!format!("{config:?}").contains("planted"), "the debug output shows a replacement value");

@@ -49,6 +49,7 @@ mod standby;
 mod states;
 mod stopping;
 mod strangers;
+mod test_cluster;
 mod untrusted;
 mod users;
 

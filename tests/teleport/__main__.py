@@ -5,6 +5,9 @@ import unittest
 import sandbox
 from chart import Chart
 from failover import Brake, DynamoDb, Kafka, Rotation, Sqlite
+from test_cluster import TestCluster
+
+PROOFS = (Sqlite, DynamoDb, Rotation, Brake, Kafka, TestCluster, Chart)
 
 sandbox.isolate()
-unittest.main(defaultTest=[proof.__name__ for proof in (Sqlite, DynamoDb, Rotation, Brake, Kafka, Chart)], verbosity=2)
+unittest.main(defaultTest=[proof.__name__ for proof in PROOFS], verbosity=2)

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the proofs with a real Teleport. Arguments choose among them: Sqlite, DynamoDb, Rotation, Brake, Kafka, Chart.
+# Runs the proofs with a real Teleport. Arguments choose among those that __main__.py lists.
 # Builds driftless and the simulator, unless DRIFTLESS and DYNAMODB_SIMULATOR name them.
 set -euo pipefail
 cd "$(dirname "$0")/../.."

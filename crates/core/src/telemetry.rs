@@ -100,3 +100,8 @@ pub fn unknown_family(pipeline: &str, family: &str) {
 pub fn not_json(pipeline: &str) {
     tracing::warn!(pipeline, "cannot change a field in a value that is not JSON; the filter leaves such items out");
 }
+
+/// Logs that a rule of the filter has masked nothing. `what` names the rule.
+pub fn missing_field(pipeline: &str, what: &str) {
+    tracing::warn!(pipeline, "{what} so far; if `field` is mistyped, these items are copied unmasked");
+}

@@ -66,6 +66,8 @@ pub enum Fact {
     OwnReplica(String),
     /// A past state would be written over another cluster.
     ForeignAuthorities,
+    /// Test data would be written to the cluster that it came from, or to a replica of it.
+    NoTestCluster,
     /// The copy cannot become the live store, for this reason.
     Unfit(String),
     /// Servers could not use the replica, or would harm the cluster there, for this reason.
@@ -95,7 +97,7 @@ impl Permissions {
             | Fact::DamagedSource(_) => self.replace_copy,
             Fact::RolledBack(_) | Fact::Held(_) => self.replace_copy || self.accept_held,
             Fact::AddedItems { may_keep, .. } => self.removes_added_items() || (self.force && *may_keep),
-            Fact::Unfit(_) => false,
+            Fact::Unfit(_) | Fact::NoTestCluster => false,
             Fact::SourceUnusable(_) | Fact::SourceWritten(_) => self.source_lost,
             Fact::ServersRunning(_) => self.servers_stopped || self.source_lost,
         }
@@ -178,6 +180,10 @@ fn refusal(fact: Fact) -> String {
             "the destination holds certificate authorities that did not come from this source, so it is another \
              cluster; choose another destination, or add `--force` to write over its items",
         ),
+        Fact::NoTestCluster => String::from(
+            "the destination is no test cluster, but the cluster of this history or a replica of it; choose an empty \
+             backend, or that of a cluster with its own authorities",
+        ),
         Fact::Unfit(why) => format!("{why}; `driftless status` shows how far the replica is"),
         Fact::StandbyUnfit(why) => format!("{why}; to promote the replica anyway, add `--force`"),
         Fact::SourceUnusable(why) => {
@@ -201,7 +207,7 @@ mod tests {
     #[test]
     fn each_fact_is_overridden_by_its_own_permissions_alone() {
         let text = String::new;
-        let table: [(Fact, &[&str]); 19] = [
+        let table: [(Fact, &[&str]); 20] = [
             (Fact::ForeignData(text()), &["force"]),
             (Fact::UnrelatedData(text()), &["replace-copy"]),
             (Fact::EmptySource, &["replace-copy"]),
@@ -213,6 +219,7 @@ mod tests {
             (Fact::JournalSource, &["force"]),
             (Fact::OwnReplica(text()), &["force"]),
             (Fact::ForeignAuthorities, &["force"]),
+            (Fact::NoTestCluster, &[]),
             (Fact::Unfit(text()), &[]),
             (Fact::DamagedSource(text()), &["replace-copy"]),
             (Fact::RolledBack(text()), &["replace-copy", "accept-held"]),

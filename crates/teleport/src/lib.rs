@@ -16,4 +16,5 @@ pub mod init;
 pub mod items;
 pub mod rewind;
 pub mod standby;
+pub mod test_cluster;
 pub mod vital;

@@ -312,6 +312,12 @@ pub(crate) struct Replay {
     /// Speed relative to the commit times: 1x as it happened, 10x, or max (the default)
     #[arg(long, value_name = "1x|10x|max")]
     pub speed: Option<String>,
+    /// Fill a test cluster, even a running one: restore the state at --since first, and leave out all secrets
+    #[arg(long, conflicts_with_all = ["force", "overwrite_live_cluster"])]
+    pub test_cluster: bool,
+    /// Replace the names of users with stable pseudonyms, made with the key in this file; creates a missing file
+    #[arg(long, value_name = "KEY_FILE", requires = "test_cluster")]
+    pub pseudonyms: Option<PathBuf>,
     /// Only show what would be written, by class or table; touches no destination
     #[arg(long, conflicts_with_all = ["speed", "force"])]
     pub dry_run: bool,

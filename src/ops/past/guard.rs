@@ -34,6 +34,12 @@ impl PastRun<'_> {
         admit(&self.attempt(), facts, permissions)
     }
 
+    /// Whether the destination is the journal's source, or the configured pipeline's replica.
+    pub(super) async fn is_source_or_replica(&self, route: &Route, covers: &HistoryRange) -> Result<bool> {
+        let own = route.sink.sink.inspect(&PipelineId::new(self.configured.name.as_str())).await?;
+        Ok(own.as_ref().is_some_and(follows) || is_source(route, covers).await?)
+    }
+
     /// Fails if a cluster runs on the destination. Returns the guard that repeats this check during the run.
     ///
     /// # Errors

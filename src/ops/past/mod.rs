@@ -6,6 +6,7 @@
 //! request until that run finishes or `--force` abandons it. These commands never contact the configured source.
 
 mod guard;
+mod test_cluster;
 
 use std::sync::Arc;
 

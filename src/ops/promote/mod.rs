@@ -355,7 +355,7 @@ fn check_contents(route: &Route, receipt: &mut Receipt) {
 
 /// Adds a refusal if the pipeline's rules change items, and a warning if they leave items out.
 fn check_filters(pipeline: &Pipeline, receipt: &mut Receipt) {
-    let Rules { include, exclude, drop, profile, rename, replace } = &pipeline.rules;
+    let Rules { include, exclude, drop, profile, rename, replace, pseudonyms: _ } = &pipeline.rules;
     if profile.is_some() || !rename.is_empty() || !replace.is_empty() {
         let what =
             "the pipeline changes items (`profile`, `rename` or `replace`), so the replica cannot replace the source";

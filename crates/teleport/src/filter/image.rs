@@ -80,7 +80,7 @@ impl Image {
             return Ok(Edit::LeaveOut);
         }
         pass.key.clear();
-        let renamed = self.filter.renaming.forward(row.key, &mut pass.key)?;
+        let renamed = self.filter.rekey(row.key, &mut pass.key)?;
         if renamed {
             draft.key(&pass.key);
         }
@@ -137,7 +137,7 @@ impl Image {
         }
         if let Some(from) = row.from {
             pass.key.clear();
-            if self.filter.renaming.forward(from, &mut pass.key)? {
+            if self.filter.rekey(from, &mut pass.key)? {
                 draft.from(&pass.key);
                 drafted = true;
             }

@@ -47,7 +47,14 @@ impl Setter<'_> {
     fn value(&mut self, value: &RawValue, path: &[String], left: usize) -> Result<bool, NotJson> {
         let (text, left) = (value.get(), left.checked_sub(1).ok_or(NotJson)?);
         let Some((name, rest)) = path.split_first() else {
-            self.out.extend_from_slice(self.with.unwrap_or("null").as_bytes());
+            let with = self.with.unwrap_or("null");
+            // Teleport cannot decode a single value where it expects a list, and writes an empty list as null.
+            let new: &[&str] = match text.as_bytes().first() {
+                Some(b'[') if !with.starts_with('[') => &["[", with, "]"],
+                Some(b'n') if !with.starts_with('[') => &[text],
+                _ => &[with],
+            };
+            self.out.extend(new.iter().flat_map(|part| part.bytes()));
             return Ok(true);
         };
         match text.as_bytes().first() {

@@ -17,9 +17,11 @@
 //! All of this is pure, except [`transforms()`].
 
 pub mod classes;
+pub mod fields;
 mod image;
 mod json;
 mod prefixes;
+pub mod pseudonyms;
 mod ranges;
 mod rename;
 pub mod rules;
@@ -29,6 +31,7 @@ use classes::Class;
 use driftless_core::error::{Error, Result};
 use json::NotJson;
 use prefixes::Prefixes;
+use pseudonyms::Pseudonyms;
 use rename::Renaming;
 use rules::{NEVER, Profile, Rules, Substitute};
 pub use transforms::transforms;
@@ -45,6 +48,7 @@ pub struct Filter {
     masks: Prefixes<Mask>,
     removed: Vec<(Class, Field)>,
     renaming: Renaming,
+    pseudonyms: Option<Pseudonyms>,
 }
 
 /// Whether the filter copies an item, judged by its key.
@@ -135,6 +139,7 @@ impl Filter {
             masks: masks(rules),
             removed: removed.collect(),
             renaming: Renaming::new(&rules.rename),
+            pseudonyms: rules.pseudonyms.clone(),
         })
     }
 
@@ -175,12 +180,23 @@ impl Filter {
         Some(self.verdict(self.renaming.reverse(image, scratch)?))
     }
 
+    /// Appends the sink's key for `key` to `out`. Returns false if the key stays.
+    pub(crate) fn rekey(&self, key: &[u8], out: &mut Vec<u8>) -> Result<bool> {
+        let Some(key) = self.pseudonyms.as_ref().and_then(|pseudonyms| pseudonyms.key(key)) else {
+            return self.renaming.forward(key, out);
+        };
+        if !self.renaming.forward(&key, out)? {
+            out.extend(key);
+        }
+        Ok(true)
+    }
+
     /// Returns what the filter must know about the value of `key`. Call this only for a key that the filter takes.
     pub fn needs(&self, key: &[u8]) -> Needs {
         match self.masks.longest(key) {
             Some((_, Mask::Value(_))) => Needs::Presence,
             Some((_, Mask::Fields(_))) => Needs::Value,
-            None if self.removed(key).is_some() => Needs::Value,
+            None if self.pseudonyms.is_some() || self.removed(key).is_some() => Needs::Value,
             None => Needs::Nothing,
         }
     }
@@ -200,7 +216,7 @@ impl Filter {
             Some((_, Mask::Fields(fields))) => fields.as_slice(),
             None => &[],
         };
-        let mut masked = false;
+        let mut masked = self.pseudonyms.as_ref().map_or(Ok(false), |pseudonyms| pseudonyms.value(value, out))?;
         let mut next = Vec::new();
         for Field { path, json } in self.removed(key).into_iter().chain(fields) {
             let now = if masked { out.as_slice() } else { value };

@@ -10,6 +10,7 @@ use std::fmt;
 use uuid::Uuid;
 
 use super::classes::{self, Class};
+use super::pseudonyms::Pseudonyms;
 
 /// The key prefix of Teleport's internal locks. They are never replicated, because a lock that one cluster holds must
 /// not block the other cluster.
@@ -31,6 +32,8 @@ pub struct Rules {
     pub rename: Vec<Rename>,
     /// Values that are replaced at the sink.
     pub replace: Vec<Replace>,
+    /// Replaces the names of people. Only for a replay: other commands look items up at the source.
+    pub pseudonyms: Option<Pseudonyms>,
 }
 
 /// A built-in selection of classes, and of fields to remove.
@@ -227,6 +230,7 @@ impl Rules {
         if !self.drop.is_empty() || self.profile.is_some() {
             all.push(format!("classes {}", classes::VERSION));
         }
+        all.extend(self.pseudonyms.iter().map(|pseudonyms| format!("pseudonyms {}", pseudonyms.fingerprint())));
         all.extend(self.replace.iter().enumerate().map(|(index, replace)| {
             // Fields are replaced in the order of the file. Only a hash of a new value is stored: the value may be
             // secret.

@@ -13,6 +13,7 @@ use driftless_core::telemetry;
 use driftless_core::transform::Transform;
 use parking_lot::Mutex;
 
+use super::fields::MissingFields;
 use super::image::{FAMILIES, Image, Pass};
 use super::rules::Rules;
 use super::{Filter, Reason, Verdict, ranges};
@@ -29,7 +30,9 @@ pub fn transforms(
     sink: Arc<dyn Bodies>,
 ) -> Result<[Arc<dyn Transform>; 2]> {
     let image = Arc::new(Image { filter: Filter::new(rules)?, has_rules: !rules.is_empty(), source, sink });
-    let source = SourceFilter { pipeline: pipeline.to_owned(), image: Arc::clone(&image), logged: Mutex::default() };
+    let fields = Mutex::new(MissingFields::new(rules));
+    let source =
+        SourceFilter { pipeline: pipeline.to_owned(), image: Arc::clone(&image), logged: Mutex::default(), fields };
     Ok([Arc::new(source), Arc::new(SinkFilter(image))])
 }
 
@@ -37,6 +40,7 @@ struct SourceFilter {
     pipeline: String,
     image: Arc<Image>,
     logged: Mutex<BTreeSet<String>>,
+    fields: Mutex<MissingFields>,
 }
 
 impl SourceFilter {
@@ -45,10 +49,17 @@ impl SourceFilter {
         if self.image.passes(batch) {
             return Ok(());
         }
+        self.report_missing_fields(batch);
         let mut pass = Pass::default();
         let done = batch.edit(|row, draft| self.image.of(row, from_tail, draft, &mut pass));
         self.report(&pass);
         done
+    }
+
+    fn report_missing_fields(&self, batch: &Batch) {
+        let mut fields = self.fields.lock();
+        batch.rows().for_each(|row| fields.note(row, &*self.image.source));
+        fields.take().iter().for_each(|what| telemetry::missing_field(&self.pipeline, what));
     }
 
     fn report(&self, pass: &Pass) {

@@ -1,0 +1,102 @@
+//! Compares a test cluster with a history, before anything is written there. Pure.
+//!
+//! A test cluster has items of its own, such as the testers' accounts. So only an item that the history names may be
+//! removed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use driftless_core::convert::Bodies;
+use driftless_core::error::Result;
+use driftless_core::model::{Op, Row};
+
+use crate::authority::{Authority, Keys};
+use crate::filter::fields::MissingFields;
+use crate::filter::rules::Rules;
+use crate::filter::{Filter, Verdict};
+use crate::vital;
+
+/// What is known so far. Takes the destination's rows first, and then those of the history.
+pub struct Comparison {
+    filter: Filter,
+    fields: MissingFields,
+    of_destination: BTreeSet<String>,
+    of_history: BTreeSet<String>,
+    /// The destination's keys that the snapshot lacks, and whether a change names each.
+    extra: BTreeMap<Vec<u8>, bool>,
+}
+
+impl Comparison {
+    /// Begins a comparison through the filter `rules`.
+    ///
+    /// # Errors
+    /// Config, if the rules contradict each other.
+    pub fn new(rules: &Rules) -> Result<Self> {
+        let (of_destination, of_history, extra) = Default::default();
+        Ok(Self { filter: Filter::new(rules)?, fields: MissingFields::new(rules), of_destination, of_history, extra })
+    }
+
+    /// Notes a row of the destination.
+    pub fn destination(&mut self, row: Row<'_>, bodies: &dyn Bodies) {
+        self.of_destination.extend(identities(row, bodies));
+        self.extra.insert(row.key.to_vec(), false);
+    }
+
+    /// Notes a row of the snapshot that will be restored.
+    pub fn snapshot(&mut self, row: Row<'_>, bodies: &dyn Bodies) {
+        if let Some(key) = self.history(row, bodies) {
+            self.extra.remove(&key);
+        }
+    }
+
+    /// Notes a change from any time of the history.
+    pub fn change(&mut self, row: Row<'_>, bodies: &dyn Bodies) {
+        if let Some(is_named) = self.history(row, bodies).and_then(|key| self.extra.get_mut(&key)) {
+            *is_named = true;
+        }
+    }
+
+    /// Returns the row's key at the destination, unless it is left out.
+    fn history(&mut self, row: Row<'_>, bodies: &dyn Bodies) -> Option<Vec<u8>> {
+        self.of_history.extend(identities(row, bodies));
+        if self.filter.verdict(row.key) != Verdict::Take {
+            return None;
+        }
+        self.fields.note(row, bodies);
+        let mut key = Vec::new();
+        Some(if self.filter.rekey(row.key, &mut key).ok()? { key } else { row.key.to_vec() })
+    }
+
+    /// Whether the destination has the id or an authority of the history's cluster.
+    pub fn is_same_cluster(&self) -> bool {
+        !self.of_destination.is_disjoint(&self.of_history)
+    }
+
+    /// Returns the keys that an earlier replay has left, and that must go before the snapshot is restored.
+    ///
+    /// # Errors
+    /// Why nothing may be written.
+    pub fn leftovers(mut self) -> Result<Vec<Vec<u8>>, String> {
+        if self.of_history.is_empty() && !self.of_destination.is_empty() {
+            return Err(
+                "the history names no cluster, so the destination may be production; choose an empty one".into()
+            );
+        }
+        if let Some(what) = self.fields.take().first() {
+            return Err(format!("{what}; correct `field`, or remove the rule"));
+        }
+        Ok(self.extra.into_iter().filter_map(|(key, is_named)| is_named.then_some(key)).collect())
+    }
+}
+
+/// Returns the cluster's id, or the pins of one of its own authorities, if `row` has them.
+fn identities(row: Row<'_>, bodies: &dyn Bodies) -> Vec<String> {
+    if row.op != Op::Put || !vital::is_watched(row.key) {
+        return Vec::new();
+    }
+    let resource = vital::resource(&bodies.value(row).unwrap_or_default().unwrap_or_default());
+    if row.key == vital::NAME {
+        return Vec::from_iter(resource["spec"]["cluster_id"].as_str().map(str::to_owned));
+    }
+    let authority = Authority::new("", "", &resource);
+    if authority.keys == Keys::Missing { Vec::new() } else { authority.pins }
+}

@@ -1,0 +1,54 @@
+//! Turns `--test-cluster` and `--pseudonyms` into the filters of a configuration.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::Layout;
+use driftless_teleport::filter::pseudonyms::Pseudonyms;
+use driftless_teleport::filter::rules::Profile;
+use uuid::Uuid;
+
+use crate::config::Config;
+
+/// Keeps the pipelines of a cluster's state, and lets through only what a test cluster may have.
+pub(super) fn configure(mut config: Config, key_file: Option<&Path>) -> Result<Config> {
+    config.pipelines.retain(|pipeline| pipeline.src.layout() == Layout::Cluster);
+    if config.pipelines.is_empty() {
+        return Err(Error::config(
+            "cannot fill a test cluster: no pipeline copies a cluster's state; choose one that does",
+        ));
+    }
+    let pseudonyms = key_file.map(pseudonyms).transpose()?;
+    if pseudonyms.is_none() {
+        tracing::warn!("the test cluster gets the real names of users; `--pseudonyms KEY_FILE` replaces them");
+    }
+    for rules in config.pipelines.iter_mut().map(|pipeline| &mut pipeline.rules) {
+        // Beside the profile, a list that was written for a replica would let its secrets through.
+        if rules.profile.replace(Profile::TestCluster).is_none() && !std::mem::take(&mut rules.include).is_empty() {
+            tracing::warn!("ignoring `include`, because the configuration lacks `profile: test-cluster`");
+        }
+        rules.pseudonyms.clone_from(&pseudonyms);
+    }
+    Ok(config)
+}
+
+fn pseudonyms(path: &Path) -> Result<Pseudonyms> {
+    let attempt = format!("cannot use {} as the key for pseudonyms", path.display());
+    let key = read_or_create(path).map_err(|error| Error::config(attempt.clone()).because(error))?;
+    Pseudonyms::new(key.trim_ascii()).ok_or_else(|| {
+        Error::config(format!("{attempt}: it has fewer than 32 bytes; name a new file, and driftless creates a key"))
+    })
+}
+
+fn read_or_create(path: &Path) -> io::Result<Vec<u8>> {
+    if !path.try_exists()? {
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+        file.write_all(format!("{}{}\n", Uuid::new_v4().simple(), Uuid::new_v4().simple()).as_bytes())?;
+        file.sync_all()?;
+        tracing::info!(file = %path.display(), "created a key for pseudonyms; keep it to get the same ones again");
+    }
+    fs::read(path)
+}
