@@ -2,6 +2,7 @@
 //!
 //! The changes pass through the configured filters. The destination must already have the state at the beginning of the
 //! range. `replay` does not check this in advance, but stops if the destination lacks a row that a change needs.
+//! With `--test-cluster`, it restores that state first.
 
 use std::sync::Arc;
 
@@ -19,27 +20,28 @@ use crate::ops::journal::Bound;
 use crate::ops::outcome::{PlannedChanges, Replayed};
 use crate::ops::past::{PastRun, seek, speed, time_range};
 use crate::ops::route::Route;
+use crate::ops::shared::Log;
 use crate::ops::view::positions;
 
 /// What to replay.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplayOptions {
     /// Where to start: after everything that was committed up to a time, or after a position.
-    pub from: Bound,
+    pub since: Bound,
     /// Where to end; if missing, at the current end of the journal.
     pub until: Option<Bound>,
     /// Speed of the replay, relative to the commit times: `max`, or a factor such as `10x`.
     pub speed: Option<String>,
     /// Whether to write even if the destination is the pipeline's copy, or holds another cluster.
     pub force: bool,
+    /// Whether the destination is a test cluster, which first gets the state at `since`.
+    pub test_cluster: bool,
 }
 
 impl ReplayOptions {
     fn request(&self) -> String {
-        match &self.until {
-            Some(until) => format!("replay --from {} --until {until}", self.from),
-            None => format!("replay --from {}", self.from),
-        }
+        let until = self.until.as_ref().map(|until| format!(" --until {until}")).unwrap_or_default();
+        format!("replay --since {}{until}{}", self.since, if self.test_cluster { " --test-cluster" } else { "" })
     }
 }
 
@@ -51,19 +53,26 @@ impl ReplayOptions {
 pub(crate) async fn replay(
     config: &Config,
     pipeline: &Pipeline,
+    log: &Log,
     options: &ReplayOptions,
     status: StatusHandle,
     stop: CancellationToken,
 ) -> Result<Option<Replayed>> {
     let speed = options.speed.as_deref().map_or(Ok(Speed::Max), speed)?;
-    let work = PastRun::new(config, pipeline, "replay", options.force)?;
+    let work = PastRun::new(config, pipeline, log, "replay", options.force)?;
     let request = options.request();
-    let (covers, begins) = match work.unfinished(&request).await? {
+    let unfinished =
+        if options.test_cluster { work.resumable(&request).await? } else { work.unfinished(&request).await? };
+    let (covers, begins) = match unfinished {
         Some(covers) => (covers, false),
         None => (find(&work, options, request).await?, true),
     };
     let (found, past, route) = open(&work, &covers, speed).await?;
-    work.admit(&route, &covers, begins).await?;
+    if !(options.test_cluster && begins) {
+        work.admit(&route, &covers, begins).await?;
+    } else if !Box::pin(work.fill_test_cluster(&options.since, status.clone(), stop.clone())).await? {
+        return Ok(None);
+    }
     let done = work.run(route, &past, found.needs, status, stop).await?;
     Ok(done.then(|| replayed(pipeline, &covers, &found)))
 }
@@ -75,9 +84,10 @@ pub(crate) async fn replay(
 pub(crate) async fn dry_run(
     config: &Config,
     pipeline: &Pipeline,
+    log: &Log,
     options: &ReplayOptions,
 ) -> Result<(Replayed, Vec<PlannedChanges>)> {
-    let work = PastRun::new(config, pipeline, "replay", options.force)?;
+    let work = PastRun::new(config, pipeline, log, "replay", options.force)?;
     let covers = find(&work, options, options.request()).await?;
     let (found, past, route) = open(&work, &covers, Speed::Max).await?;
 
@@ -145,16 +155,16 @@ async fn open(work: &PastRun<'_>, covers: &HistoryRange, speed: Speed) -> Result
 
 /// Finds the start and the end of the replay in the journal as it is now.
 async fn find(work: &PastRun<'_>, options: &ReplayOptions, request: String) -> Result<HistoryRange> {
-    let (from, until) = (options.from.clone(), options.until.clone());
+    let (since, until) = (options.since.clone(), options.until.clone());
     let ends = work.reading(move |disk, keys| {
         let through = Reader::settled(&**disk);
-        let begin = locate(disk, keys, &from, through)?;
+        let begin = locate(disk, keys, &since, through)?;
         let end = match until {
             Some(until) => locate(disk, keys, &until, through)?,
             None => find_point(disk, keys, &Resolved::End, through)?,
         };
         if !end.at.covers(&begin.at) {
-            return Err(Error::config("`--until` is before `--from`"));
+            return Err(Error::config("`--until` is before `--since`"));
         }
         Ok((begin, end.at))
     });
