@@ -1,25 +1,17 @@
-//! `journal`: prints tables, or JSON lines. Keys and bodies are secret, and hidden unless the user asks for them.
+//! `journal`: prints tables, or JSON lines.
 
-use std::borrow::Cow;
-
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use driftless_core::error::Result;
-use driftless_core::model::{Checkpoint, Op, commit_time, shown};
+use driftless_core::model::commit_time;
 use driftless_journal::{Cursor, SegmentInfo, Snapshot};
 use jiff::Timestamp;
-use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
-use crate::cli::args::{Journal, Show, Target};
+use crate::cli::args::{Journal, Target};
 use crate::cli::exit::Exit;
 use crate::cli::load_as_named;
-use crate::cli::print::{Printer, columns, line, number, size, write};
-use crate::ops::journal::{self, Change, Checked, Entry, Listing, Range};
+use crate::cli::print::{Printer, columns, line, number, size};
+use crate::ops::journal::{self, Checked, Listing};
 use crate::ops::shared::Log;
-
-/// LIMIT: bytes of output that are buffered before a write.
-const BUFFER_BYTES: usize = 64 << 10;
 
 /// Runs one of the commands of `journal`. It may block on local files, because the process has nothing else to do.
 pub(super) fn run(what: &Journal, printer: Printer) -> Result<Exit> {
@@ -35,7 +27,6 @@ pub(super) fn run(what: &Journal, printer: Printer) -> Result<Exit> {
                 printer.either(&listing_value(&listing), &listing_text(&listing))?;
             }
         }
-        Journal::Show(options) => show(options)?,
         Journal::Verify(target) => {
             for log in logs(target)? {
                 let checked = journal::verify(&log)?;
@@ -51,122 +42,6 @@ pub(super) fn run(what: &Journal, printer: Printer) -> Result<Exit> {
 
 fn logs(target: &Target) -> Result<Vec<Log>> {
     journal::journals(&super::require_rows(load_as_named(target)?)?, !target.pipelines.is_empty())
-}
-
-fn show(options: &Show) -> Result<()> {
-    let bound = |text: &Option<String>| text.as_deref().map(str::parse).transpose();
-    let range = Range { from: bound(&options.from)?, until: bound(&options.until)? };
-    let logs = logs(&options.target)?;
-    if options.values {
-        tracing::warn!("the output shows keys and values, which hold all secrets of the cluster");
-    }
-    let mut left = options.limit.unwrap_or(u64::MAX);
-    let (mut lines, mut is_stdout_open) = (String::new(), true);
-    for log in logs {
-        let shown = journal::show(&log, &range, &mut |entry| {
-            if left == 0 || !is_stdout_open {
-                return Ok(false);
-            }
-            left -= 1;
-            lines.push_str(&line(entry_line(&log.name, &entry, options.values)));
-            if lines.len() >= BUFFER_BYTES {
-                is_stdout_open = write(&std::mem::take(&mut lines))?;
-            }
-            Ok(true)
-        });
-        // If the journal is damaged, print what came before the damage.
-        is_stdout_open = is_stdout_open && write(&std::mem::take(&mut lines))?;
-        shown?;
-    }
-    Ok(())
-}
-
-/// A line of `journal show`. Missing fields are left out, except for time and position, which are null if unknown.
-#[derive(Serialize)]
-struct Line<'a> {
-    journal: &'a str,
-    #[serde(flatten)]
-    what: What<'a>,
-}
-
-#[derive(Serialize)]
-#[serde(untagged)]
-enum What<'a> {
-    Change {
-        partition: &'a str,
-        position: Option<String>,
-        time: Option<Timestamp>,
-        op: &'a str,
-        table: &'a str,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        snapshot: Option<u64>,
-        #[serde(flatten, serialize_with = "as_fields")]
-        content: Vec<(&'a str, Cow<'a, str>)>,
-    },
-    Note {
-        note: &'a str,
-        time: Option<Timestamp>,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        snapshot: Option<u64>,
-        #[serde(skip_serializing_if = "str::is_empty")]
-        why: &'a str,
-        places: Value,
-    },
-}
-
-fn as_fields<S: Serializer>(fields: &[(&str, Cow<'_, str>)], to: S) -> Result<S::Ok, S::Error> {
-    to.collect_map(fields.iter().map(|(name, value)| (name, value)))
-}
-
-fn entry_line(journal: &str, entry: &Entry<'_>, values: bool) -> String {
-    let what = match entry {
-        Entry::Change(change) => What::Change {
-            partition: change.partition.as_str(),
-            position: change.position.as_ref().map(ToString::to_string),
-            time: commit_time(change.at),
-            op: op(change.op),
-            table: change.table,
-            snapshot: change.snapshot,
-            content: content(change, values),
-        },
-        Entry::Note(note) => {
-            let (note, at, snapshot, why, places) = journal::note_parts(note);
-            What::Note { note, time: commit_time(at), snapshot, why, places: places_value(places) }
-        }
-    };
-    serde_json::to_string(&Line { journal, what }).expect("a line of output can always be written as JSON")
-}
-
-fn places_value(places: &Checkpoint) -> Value {
-    places.iter().map(|(partition, position)| (partition.to_string(), Value::from(position.to_string()))).collect()
-}
-
-/// Returns the fields for key and body. Without `values`, returns only the part of the key that may be shown.
-fn content<'a>(change: &Change<'a>, values: bool) -> Vec<(&'a str, Cow<'a, str>)> {
-    if !values {
-        return vec![("key", shown(change.table, change.key).into())];
-    }
-    let mut content = vec![text("key", "key_base64", change.key)];
-    content.extend(change.before.map(|before| text("key_before", "key_before_base64", before)));
-    content.push(text("body", "body_base64", change.body));
-    content
-}
-
-/// Returns `bytes` as a named field: `(name, text)` if `bytes` is UTF-8, otherwise `(coded, base64 text)`.
-fn text<'a>(name: &'a str, coded: &'a str, bytes: &'a [u8]) -> (&'a str, Cow<'a, str>) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => (name, text.into()),
-        Err(_) => (coded, STANDARD.encode(bytes).into()),
-    }
-}
-
-fn op(op: Op) -> &'static str {
-    match op {
-        Op::Put => "put",
-        Op::Patch => "patch",
-        Op::Delete => "delete",
-        Op::Clear => "clear",
-    }
 }
 
 /// Returns the totals of all segments: frames, bytes, unpacked bytes, earliest time and latest time.

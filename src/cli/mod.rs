@@ -21,6 +21,7 @@ mod progress;
 mod receipt;
 mod signals;
 mod telemetry;
+mod undo;
 mod user;
 mod watch;
 mod work;
@@ -147,6 +148,8 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
             let config = load_to_write(&options.target, options.overwrite, options.replace_copy, options.takeover)?;
             block_on(work::compare(&Replicator::new(config)?, options, printer))
         }
+        Command::History(options) => undo::run(&options.target, |journals| undo::history(journals, options, printer)),
+        Command::Show(options) => undo::run(&options.target, |journals| undo::show(journals, options, printer)),
         Command::Journal(what) => journal::run(what, printer),
         Command::Completions { shell } => manual::completions(*shell, printer).map(|()| Exit::Done),
         Command::Man { dir } => manual::pages(dir).map(|()| Exit::Done),

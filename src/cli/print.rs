@@ -1,11 +1,11 @@
 //! Prints results to stdout: tables for people, one JSON object per line for programs. No other file writes there.
 //!
 //! A closed pipe (`driftless verify | head -1`) is not an error. The command drops further output, finishes its work,
-//! and exits with its usual code. A command whose only work is printing, such as `journal show`, ends early.
+//! and exits with its usual code. A command whose only work is printing, such as `history`, ends early.
 //!
 //! Names and messages from a backend may hold control characters. Build a line that has one with [`line`].
 
-use std::io::{ErrorKind, Write};
+use std::io::{ErrorKind, IsTerminal as _, Write};
 use std::time::Instant;
 
 use driftless_core::error::{Error, Result};
@@ -93,6 +93,11 @@ impl Printer {
     /// Prints `text` unchanged, even if `json` is set.
     pub(crate) fn text(self, text: &str) -> Result<()> {
         write(text).map(drop)
+    }
+
+    /// Prints `bytes` unchanged. A terminal, which they might control, gets `text` instead.
+    pub(crate) fn bytes(self, bytes: &[u8], text: &str) -> Result<()> {
+        if std::io::stdout().is_terminal() { self.either(&text, text) } else { write(bytes).map(drop) }
     }
 
     /// Prints the IAM policy of one role.
@@ -278,14 +283,14 @@ struct Event<'a, T> {
     fields: &'a T,
 }
 
-fn json_line(value: &impl Serialize) -> String {
+pub(super) fn json_line(value: &impl Serialize) -> String {
     line(serde_json::to_string(value).expect("results are plain data with text keys"))
 }
 
 /// Writes to stdout. Returns false if the reader of stdout has closed the pipe.
-pub(super) fn write(text: &str) -> Result<bool> {
+pub(super) fn write(text: &(impl AsRef<[u8]> + ?Sized)) -> Result<bool> {
     let mut stdout = std::io::stdout().lock();
-    match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
+    match stdout.write_all(text.as_ref()).and_then(|()| stdout.flush()) {
         Ok(()) => Ok(true),
         // Discard the output: a closed pipe does not make the command fail.
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),

@@ -1,4 +1,4 @@
-//! `journal ls`, `journal show` and `journal verify`: list, print and check what the journal of a source contains.
+//! `journal ls` and `journal verify`: list and check what the journal of a source contains.
 //!
 //! These commands take no lock and change nothing, so another process may write the journal meanwhile. A journal that
 //! several pipelines follow is read once. Each command needs memory for one frame and one batch, however long the
@@ -8,13 +8,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, Checkpoint, Micros, Op, PartitionId, Position, Steps};
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Micros, PartitionId, Position};
 use driftless_core::yaml::units;
 use driftless_journal::past::Bound as Resolved;
-use driftless_journal::{
-    self, Cursor, Disk, Fetched, Keys, Note, Reader, SegmentInfo, Snapshot, list as segments, snapshots, verify_beside,
-};
+use driftless_journal::{self, Cursor, Disk, Keys, SegmentInfo, Snapshot, list as segments, snapshots, verify_beside};
 use serde::Serialize;
 
 use crate::config::Config;
@@ -22,9 +20,6 @@ use crate::ops::control::{self, Request};
 use crate::ops::direction;
 use crate::ops::local::Local;
 use crate::ops::shared::{Log, unread};
-
-/// LIMIT: about how many bytes of changes are read at a time.
-const FILL: usize = 256 << 10;
 
 /// The contents of a journal.
 pub(crate) struct Listing {
@@ -132,45 +127,6 @@ impl std::str::FromStr for Bound {
     }
 }
 
-/// The range of a journal to show.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Range {
-    /// Where to start: at this time, or after this position.
-    pub from: Option<Bound>,
-    /// Where to end: this time or position is still included.
-    pub until: Option<Bound>,
-}
-
-/// An entry that `journal show` prints.
-pub(crate) enum Entry<'a> {
-    /// A change, or an item of a snapshot.
-    Change(Change<'a>),
-    /// An event in the journal that is not a change, such as a gap or the start of a snapshot.
-    Note(&'a Note),
-}
-
-/// A change to show. Key and body are secret.
-pub(crate) struct Change<'a> {
-    /// The partition of the change.
-    pub partition: &'a PartitionId,
-    /// The position right after the change; `None` for an item of a snapshot.
-    pub position: Option<Position>,
-    /// Number of the snapshot that the item belongs to; `None` for a change of the source.
-    pub snapshot: Option<u64>,
-    /// Commit time at the source; 0 if unknown.
-    pub at: Micros,
-    /// The operation.
-    pub op: Op,
-    /// Name of the table. Empty in key-value layouts.
-    pub table: &'a str,
-    /// Key of the row.
-    pub key: &'a [u8],
-    /// Previous key of the row, if the change gave the row a new key.
-    pub before: Option<&'a [u8]>,
-    /// Body of the row, in the source backend's own encoding.
-    pub body: &'a [u8],
-}
-
 /// Returns the journals of the configured pipelines, each once. Skips pipelines without a journal, unless the user
 /// chose the pipelines by name (`named`).
 ///
@@ -265,82 +221,6 @@ pub(crate) fn verify(log: &Log) -> Result<Checked> {
     })
 }
 
-/// Passes the entries of a journal to `take`, in order, until `take` returns false. Does not wait for entries that are
-/// still being written.
-///
-/// # Errors
-/// PositionLost if the journal does not hold the starting position; Corrupt if it is damaged; Config if a key is
-/// missing, or if a position names no partition and the journal has several.
-pub(crate) fn show(log: &Log, range: &Range, take: &mut dyn FnMut(Entry<'_>) -> Result<bool>) -> Result<()> {
-    let (disk, keys) = (&log.disk, &log.keys);
-    let through = Reader::settled(&**disk);
-    let resolve = |bound: &Option<Bound>| bound.as_ref().map(|bound| bound.resolve(disk, keys)).transpose();
-    let mut window = Window { from: resolve(&range.from)?, until: resolve(&range.until)?, latest: 0 };
-    let mut reader = window.begin(disk, keys)?;
-    loop {
-        let mut batch = Batch::unpooled();
-        let should_continue = match reader.next(&mut batch, FILL, through)? {
-            Fetched::Run => changes(&batch, None, &mut window, take)?,
-            Fetched::Page(snapshot) => changes(&batch, Some(snapshot), &mut window, take)?,
-            Fetched::Note(note) => !window.shows(&note) || take(Entry::Note(&note))?,
-            Fetched::End | Fetched::Torn(_) => false,
-        };
-        if !should_continue {
-            return Ok(());
-        }
-    }
-}
-
-fn changes(
-    batch: &Batch,
-    snapshot: Option<u64>,
-    window: &mut Window,
-    take: &mut dyn FnMut(Entry<'_>) -> Result<bool>,
-) -> Result<bool> {
-    for (index, row) in batch.rows().enumerate() {
-        // If the source gave a position right after this change, show that position. Otherwise show an earlier one with
-        // a count, such as `@42#3`.
-        let point = batch.resume_points().get(batch.resume_points().partition_point(|point| point.changes <= index));
-        let point = point.filter(|point| point.changes == index + 1);
-        let position = point.map_or_else(|| batch.position(index), |point| point.upto.clone());
-        if snapshot.is_none() {
-            if is_after(window.until.as_ref(), &batch.partition, &position) {
-                return Ok(false);
-            }
-            window.latest = window.latest.max(row.at);
-            if matches!(window.from, Some(Resolved::Position(..)))
-                && !is_after(window.from.as_ref(), &batch.partition, &position)
-            {
-                continue;
-            }
-        }
-        if !window.spans(if snapshot.is_some() { window.latest } else { row.at }) {
-            continue;
-        }
-        let entry = Change {
-            partition: &batch.partition,
-            position: (batch.steps == Steps::Ordinal && snapshot.is_none()).then_some(position),
-            snapshot,
-            at: row.at,
-            op: row.op,
-            table: &row.table.name,
-            key: row.key,
-            before: row.from,
-            body: row.body,
-        };
-        if !take(Entry::Change(entry))? {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
-/// Returns whether a change of `partition` at the position `at` lies after a bound. Always false if the bound is a
-/// time.
-fn is_after(bound: Option<&Resolved>, partition: &PartitionId, at: &Position) -> bool {
-    matches!(bound, Some(Resolved::Position(own, position)) if own == partition && at > position)
-}
-
 /// Returns the only partition of a journal. Fails if the journal has several, or none yet.
 fn only_partition(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<PartitionId> {
     let reached = driftless_journal::reached(disk, keys)?;
@@ -355,61 +235,10 @@ fn only_partition(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<PartitionId> {
     }
 }
 
-/// The range that `journal show` prints, with both bounds resolved.
-struct Window {
-    from: Option<Resolved>,
-    until: Option<Resolved>,
-    /// The latest commit time read so far. It serves as the time of snapshot items and of notes that have no time of
-    /// their own.
-    latest: Micros,
-}
-
-impl Window {
-    fn begin(&self, disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Reader> {
-        let (disk, keys) = (Arc::clone(disk), keys.clone());
-        match &self.from {
-            Some(Resolved::Position(partition, position)) => Reader::at_position(disk, keys, partition, position),
-            Some(Resolved::Time(time)) => match Reader::at_time(Arc::clone(&disk), keys.clone(), *time) {
-                Err(error) if error.fault() == Fault::PositionLost => {
-                    tracing::warn!("the journal may begin after `--from`; showing the journal from its beginning");
-                    Reader::at_beginning(disk, keys)
-                }
-                other => other,
-            },
-            None | Some(Resolved::End) => Reader::at_beginning(disk, keys),
-        }
-    }
-
-    /// Returns whether the time `at` lies in the range. An unknown time (0) always does.
-    fn spans(&self, at: Micros) -> bool {
-        let early = matches!(self.from, Some(Resolved::Time(from)) if at < from);
-        let late = matches!(self.until, Some(Resolved::Time(until)) if at > until);
-        at == 0 || (!early && !late)
-    }
-
-    fn shows(&self, note: &Note) -> bool {
-        self.spans(match note {
-            Note::Gap { at, .. } | Note::Began { at, .. } | Note::Ended { at, .. } => *at,
-            Note::Forgot(_) | Note::Released(_) => self.latest,
-        })
-    }
-}
-
-/// Returns the fields of a note for printing: type name, time (0 if none), snapshot number, reason for a gap, and
-/// positions.
-pub(crate) fn note_parts(note: &Note) -> (&'static str, Micros, Option<u64>, &str, &Checkpoint) {
-    match note {
-        Note::Gap { at, why, lost } => ("gap", *at, None, why, lost),
-        Note::Forgot(places) => ("forgot", 0, None, "", places),
-        Note::Began { snapshot, at, head } => ("snapshot_began", *at, Some(*snapshot), "", head),
-        Note::Ended { snapshot, at, whole: true, head } => ("snapshot_ended", *at, Some(*snapshot), "", head),
-        Note::Ended { snapshot, at, whole: false, head } => ("snapshot_given_up", *at, Some(*snapshot), "", head),
-        Note::Released(places) => ("released", 0, None, "", places),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use driftless_core::error::Fault;
+
     use super::*;
 
     #[test]

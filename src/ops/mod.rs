@@ -16,6 +16,7 @@ pub(crate) mod failback;
 pub(crate) mod failover;
 pub(crate) mod forget;
 mod group;
+pub(crate) mod history;
 pub(crate) mod hold;
 pub(crate) mod init;
 pub(crate) mod job;

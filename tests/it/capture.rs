@@ -45,10 +45,7 @@ fn captured_changes_reach_the_sink_after_the_source_trims_its_log() {
         source.put(&item(&format!("/apps/captured-{}", n % 50), &format!("planted-{n}")));
     }
     source.delete("/apps/captured-7");
-    site.wait("the journal has the change", PATIENCE, || {
-        let shown = site.run("journal show", &["--json"]).stdout;
-        shown.lines().filter(|line| line.contains("\"op\"")).count() == 201
-    });
+    site.wait("the journal has the change", PATIENCE, || crate::history::count(&site, "/") == 201);
     assert!(capture.stop(PATIENCE).success());
     // Teleport trims its log, which no longer reaches back to the sink's checkpoint.
     source.run("delete from events where id < (select max(id) from events)");

@@ -91,9 +91,7 @@ fn what_the_journal_holds_arrives(region: &Region, weather: Weather, restarted: 
     // This lock blocks all writes to the destination while the last changes arrive.
     let lock = Locked::by_another_process(&sink.file(), "begin immediate");
     write();
-    site.wait("the journal has all changes", PATIENCE, || {
-        site.run("journal show", &["--json"]).stdout.lines().filter(|line| line.contains("/late/")).count() >= *late
-    });
+    site.wait("the journal has all changes", PATIENCE, || crate::history::count(&site, "/late/") >= *late);
     way.set(weather);
     if restarted {
         running.kill();

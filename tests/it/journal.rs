@@ -1,4 +1,4 @@
-//! `journal ls`, `show` and `verify` on the journals of real processes.
+//! `journal ls`, `journal verify` and the bounds of `history`, on the journals of real processes.
 
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -58,22 +58,12 @@ impl Captured {
         assert!(program.stop(PATIENCE).success());
     }
 
-    /// The lines of `show`. Fails if they reveal a secret.
-    fn show(&self, options: &[&str]) -> Vec<Value> {
-        let finished = self.site.run("journal show", options);
+    /// The lines of `history`. Fails if they reveal a secret.
+    fn history(&self, options: &[&str]) -> Vec<Value> {
+        let finished = self.site.run("history / --json", options);
         assert_eq!(finished.code, Some(0), "{}", finished.stderr);
         assert_eq!(leaks(&finished.stdout), Vec::<String>::new());
         lines(&finished.stdout)
-    }
-
-    /// The lines of `show --values`, which go to no log, and the command's stderr.
-    fn show_values(&self, options: &[&str]) -> (Vec<Value>, String) {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_driftless"));
-        command.args(["journal", "show", "--values", "-c"]).arg(self.site.config()).args(options);
-        let output = command.output().unwrap();
-        let stderr = String::from_utf8(output.stderr).unwrap();
-        assert!(output.status.success() && leaks(&stderr).is_empty(), "{stderr}");
-        (lines(std::str::from_utf8(&output.stdout).unwrap()), stderr)
     }
 
     /// The segments, oldest first.
@@ -90,7 +80,7 @@ fn lines(text: &str) -> Vec<Value> {
 }
 
 fn changes(lines: &[Value]) -> Vec<&Value> {
-    lines.iter().filter(|line| line["op"].is_string()).collect()
+    lines.iter().filter(|line| line["event"] == "change").collect()
 }
 
 fn name(path: &Path) -> &str {
@@ -127,57 +117,34 @@ fn journal_ls_lists_a_shared_journal_once() {
 }
 
 #[test]
-fn journal_show_hides_secrets_unless_asked() {
-    let captured = Captured::new("journal-show", &["s"], "");
-    captured.fill();
-    let all = captured.show(&[]);
-    let shown = changes(&all);
-    assert_eq!(shown.len(), 22, "{all:?}");
-    assert!(shown[0]["key"].as_str().unwrap().starts_with("/tokens/… #"), "{}", shown[0]);
-    let fields: Vec<_> = shown[0].as_object().unwrap().keys().map(String::as_str).collect();
-    assert_eq!(fields, ["journal", "key", "op", "partition", "position", "table", "time"]);
-    assert!(shown[20]["key"].as_str().unwrap().starts_with("/nodes/default/… #"), "{}", shown[20]);
-    assert_eq!((&shown[20]["op"], &shown[21]["op"]), (&"put".into(), &"delete".into()));
-
-    let (whole, warning) = captured.show_values(&[]);
-    assert!(warning.contains("the output shows keys and values, which hold all secrets of the cluster"), "{warning}");
-    let whole = changes(&whole);
-    assert_eq!(whole[3]["key"], format!("/tokens/{PLANTED}-003"));
-    let body = whole[3].get("body").or(whole[3].get("body_base64"));
-    assert!(body.is_some_and(Value::is_string), "{}", whole[3]);
-    assert!(whole[20]["body_base64"].is_string(), "{}", whole[20]);
-    assert_eq!(captured.show_values(&["--limit", "1"]).0.len(), 1);
-}
-
-#[test]
 #[ignore = "make test-long"]
-fn journal_show_accepts_positions_and_times_as_bounds() {
+fn history_accepts_positions_and_times_as_bounds() {
     let captured = Captured::new("journal-range", &["s"], "");
     captured.fill();
-    let all = captured.show(&[]);
+    let all = captured.history(&[]);
     let all = changes(&all);
     let position = |n: usize| all[n]["position"].as_str().unwrap();
     let keys = |options: &[&str]| -> Vec<Value> {
-        let shown = captured.show(options);
-        changes(&shown).into_iter().map(|change| change["key"].clone()).collect()
+        let shown = captured.history(options);
+        changes(&shown).into_iter().map(|change| change["name"].clone()).collect()
     };
     let expected = |range: std::ops::Range<usize>| -> Vec<Value> {
-        all[range].iter().map(|change| change["key"].clone()).collect()
+        all[range].iter().map(|change| change["name"].clone()).collect()
     };
-    assert_eq!(keys(&["--from", position(4)]), expected(5..22));
+    assert_eq!(keys(&["--since", position(4)]), expected(5..22));
     assert_eq!(keys(&["--until", position(4)]), expected(0..5));
-    assert_eq!(keys(&["--from", position(4), "--until", position(9)]), expected(5..10));
-    let named = format!("{}{}", all[0]["partition"].as_str().unwrap(), position(4));
-    assert_eq!(keys(&["--from", &named]), expected(5..22));
+    assert_eq!(keys(&["--since", position(4), "--until", position(9)]), expected(5..10));
+    let short = &position(4)[position(4).rfind('@').unwrap()..];
+    assert_eq!(keys(&["--since", short]), expected(5..22));
     // Changes with the same time belong together.
     let time = all[10]["time"].as_str().unwrap();
     let first = all.iter().position(|change| change["time"] == time).unwrap();
     let last = all.iter().rposition(|change| change["time"] == time).unwrap();
-    assert_eq!(keys(&["--from", time]), expected(first..22));
+    assert_eq!(keys(&["--since", time]), expected(first..22));
     assert_eq!(keys(&["--until", time]), expected(0..last + 1));
-    assert_eq!(keys(&["--from", "2096-01-01T00:00:00Z"]), expected(0..0));
+    assert_eq!(keys(&["--since", "2096-01-01T00:00:00Z"]), expected(0..0));
     for (wrong, said) in [("yesterday", "neither a time such as"), ("2026-04-31", "neither a time such as")] {
-        let finished = captured.site.run("journal show", &["--from", wrong]);
+        let finished = captured.site.run("history", &["--since", wrong]);
         assert_eq!(finished.code, Some(2), "{}", finished.stderr);
         assert!(finished.stderr.contains(said), "{}", finished.stderr);
     }
@@ -211,7 +178,7 @@ fn a_flipped_byte_exits_with_4_and_names_its_location() {
     assert!(said <= at && damage.contains("frame "), "byte {at}: {damage}");
     let text = captured.site.run("journal verify", &[]);
     assert!(text.code == Some(4) && text.stdout.contains("s: DAMAGED: ") && text.stdout.contains(damage), "{damage}");
-    let shown = captured.site.run("journal show", &[]);
+    let shown = captured.site.run("history", &[]);
     assert_eq!(shown.code, Some(1), "{}", shown.stdout);
     assert!(shown.stderr.contains(name(&first)), "{}", shown.stderr);
 }
@@ -242,14 +209,14 @@ fn an_encrypted_journal_is_listed_but_not_read_without_its_key() {
     let key = |digit: &str| format!(", key: '{}'", digit.repeat(64));
     let captured = Captured::new("journal-key", &["s"], &key("5"));
     captured.fill();
-    assert_eq!(changes(&captured.show(&[])).len(), 22);
+    assert_eq!(changes(&captured.history(&[])).len(), 22);
     assert_eq!(captured.site.done("journal verify", &[])["changes"], 22);
     let yaml = std::fs::read_to_string(captured.site.config()).unwrap();
     std::fs::write(captured.site.config(), yaml.replace(&key("5"), &key("6"))).unwrap();
     let listing = captured.site.done("journal ls", &[]);
     assert_eq!(listing["segments"][0]["encrypted"], true);
     assert!(listing["snapshots"].is_null() && listing["snapshots_unknown"].is_string(), "{listing}");
-    for verb in ["journal verify", "journal show"] {
+    for verb in ["journal verify", "history"] {
         let finished = captured.site.run(verb, &[]);
         assert_eq!((finished.code, finished.stdout.as_str()), (Some(2), ""), "{verb}: {}", finished.stderr);
     }
@@ -259,7 +226,7 @@ fn an_encrypted_journal_is_listed_but_not_read_without_its_key() {
 fn a_missing_journal_is_reported_in_one_sentence() {
     let captured = Captured::new("journal-none", &["s"], "");
     let asked = |said: &str| {
-        for verb in ["journal ls", "journal show", "journal verify"] {
+        for verb in ["journal ls", "history", "journal verify"] {
             let finished = captured.site.run(verb, &[]);
             assert_eq!((finished.code, finished.stdout.as_str()), (Some(2), ""), "{verb}: {}", finished.stderr);
             let lines: Vec<_> = finished.stderr.lines().filter(|line| line.starts_with("driftless: ")).collect();
@@ -312,7 +279,7 @@ fn a_plain_segment_under_a_key_is_never_applied() {
     std::fs::write(site.config(), yaml.replace(&key, &format!("old_keys: ['{}']", "5".repeat(64)))).unwrap();
     let capture = site.start("capture", &[]);
     captured.put("/apps/forged", b"{}", 21);
-    site.wait("the change is captured", PATIENCE, || changes(&captured.show(&[])).len() == 23);
+    site.wait("the change is captured", PATIENCE, || changes(&captured.history(&[])).len() == 23);
     assert!(capture.stop(PATIENCE).success());
     std::fs::write(site.config(), yaml).unwrap();
 

@@ -25,6 +25,7 @@ mod etcd;
 mod failback;
 mod filter;
 mod gone;
+mod history;
 mod init;
 mod journal;
 mod kafka;

@@ -252,9 +252,7 @@ fn capture_one_change(site: &Site, put: impl Fn(&Item)) {
     assert!(running.stop(PATIENCE).success());
     let capturing = site.start("capture", &[]);
     put(&item("/captured", &json!("planted")));
-    site.wait("the journal to have the change", PATIENCE, || {
-        site.run("journal show", &["--values"]).stdout.contains("/captured")
-    });
+    site.wait("the journal to have the change", PATIENCE, || crate::history::count(site, "/captured") > 0);
     assert!(capturing.stop(PATIENCE).success());
 }
 

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use base64::prelude::{BASE64_STANDARD, Engine as _};
+use driftless_core::model::{Batch, Op};
+use driftless_journal::{Fetched, Folder, Keys, Note, Reader};
 use driftless_testkit::pg;
 use driftless_testkit::program::Site;
 use driftless_testkit::scale::{PLANTED, pick};
@@ -13,7 +14,6 @@ use driftless_testkit::teleport::{
     Item, PgDb, SqliteDb, assert_same, canonical, event, hex, insert, items, microseconds, now_us, uuid,
 };
 use driftless_testkit::until::PATIENCE;
-use serde_json::Value;
 
 enum Source {
     Sqlite(SqliteDb),
@@ -127,53 +127,41 @@ fn line(source: &Source, key: &[u8], cells: &Cells, now_us: i128) -> Option<Stri
     }
 }
 
-/// A field as text, or its base64 form from the field's other name.
-fn field(line: &Value, name: &str) -> Vec<u8> {
-    match &line[name] {
-        Value::String(text) => text.clone().into_bytes(),
-        _ => BASE64_STANDARD.decode(line[format!("{name}_base64")].as_str().unwrap()).unwrap(),
-    }
-}
-
-/// The lines of `show --values`, which go to no log.
-fn shown(site: &Site) -> Vec<Value> {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_driftless"));
-    let output = command.args(["journal", "show", "--values", "-c"]).arg(site.config()).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let text = String::from_utf8(output.stdout).unwrap();
-    text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
-}
-
 /// The source's content, rebuilt from the newest complete snapshot and the changes since its beginning.
 fn rebuilt(site: &Site, source: &Source, now_us: i128) -> Vec<String> {
     let listing = site.done("journal ls", &[]);
     let number = &listing["snapshots"].as_array().unwrap().last().expect("a snapshot is complete")["number"];
-    let cells = |line: &Value| match source {
-        Source::Sqlite(_) => sqlite_cells(&field(line, "body")),
-        Source::Pg(_) => pg_cells(&field(line, "body")),
+    let cells = |body: &[u8]| match source {
+        Source::Sqlite(_) => sqlite_cells(body),
+        Source::Pg(_) => pg_cells(body),
     };
     let (mut rows, mut changes, mut begun, mut ended) = (BTreeMap::new(), Vec::new(), false, false);
-    for line in shown(site) {
-        let is_own = line["snapshot"] == *number;
-        match (line["note"].as_str(), line["op"].as_str()) {
-            (Some("snapshot_began"), _) if is_own => begun = true,
-            (Some("snapshot_ended"), _) if is_own => ended = true,
-            (None, Some("put")) if is_own => drop(rows.insert(field(&line, "key"), cells(&line))),
-            (None, Some(_)) if line["snapshot"].is_null() && begun => changes.push(line),
+    let disk = Arc::new(Folder::at(&site.folder().join("state/s/journal")));
+    let mut reader = Reader::at_beginning(disk, Keys::default()).unwrap();
+    loop {
+        let mut batch = Batch::unpooled();
+        match reader.next(&mut batch, 1 << 20, u64::MAX).unwrap() {
+            Fetched::Note(Note::Began { snapshot, .. }) if *number == snapshot => begun = true,
+            Fetched::Note(Note::Ended { snapshot, whole, .. }) if *number == snapshot => ended = whole,
+            Fetched::Page(snapshot) if *number == snapshot => {
+                rows.extend(batch.rows().map(|row| (row.key.to_vec(), cells(row.body))));
+            }
+            Fetched::Run if begun => changes.push(batch),
+            Fetched::End | Fetched::Torn(_) => break,
             _ => {}
         }
     }
     assert!(begun && ended);
-    for change in changes {
-        let key = field(&change, "key");
-        match change["op"].as_str().unwrap() {
-            "delete" => drop(rows.remove(&key)),
+    for change in changes.iter().flat_map(Batch::rows) {
+        let key = change.key.to_vec();
+        match change.op {
+            Op::Delete => drop(rows.remove(&key)),
             op => {
-                if change.get("key_before").or(change.get("key_before_base64")).is_some() {
-                    rows.remove(&field(&change, "key_before"));
+                if let Some(from) = change.from {
+                    rows.remove(from);
                 }
-                let mut new = cells(&change);
-                if let ("patch", Some(old)) = (op, rows.get(&key)) {
+                let mut new = cells(change.body);
+                if let (Op::Patch, Some(old)) = (op, rows.get(&key)) {
                     new.iter_mut().zip(old).for_each(|(new, old)| *new = new.take().or_else(|| old.clone()));
                 }
                 rows.insert(key, new);
@@ -270,7 +258,7 @@ fn a_snapshot_is_taken_every_period_or_never() {
     let journal = site.folder().join("state/s/journal");
     site.wait("the capture has begun", PATIENCE, || size(&journal) > 0);
     source.put(&Item { key: "/apps/one".into(), ..items(1)[0].clone() });
-    site.wait("the journal has a change", PATIENCE, || site.run("journal show", &[]).stdout.contains("\"op\""));
+    site.wait("the journal has a change", PATIENCE, || crate::history::count(&site, "/") > 0);
     assert!(capture.stop(PATIENCE).success());
     assert_eq!(whole(&site), 0);
     site.configure(&yaml("1s"));

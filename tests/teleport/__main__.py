@@ -5,6 +5,8 @@ import unittest
 import sandbox
 from chart import Chart
 from failover import Brake, DynamoDb, Kafka, Rotation, Sqlite
+from undo import Undo
 
 sandbox.isolate()
-unittest.main(defaultTest=[proof.__name__ for proof in (Sqlite, DynamoDb, Rotation, Brake, Kafka, Chart)], verbosity=2)
+PROOFS = (Sqlite, DynamoDb, Rotation, Brake, Undo, Kafka, Chart)
+unittest.main(defaultTest=[proof.__name__ for proof in PROOFS], verbosity=2)

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the proofs with a real Teleport. Arguments choose among them: Sqlite, DynamoDb, Rotation, Brake, Kafka, Chart.
+# Runs the proofs with a real Teleport. Arguments choose some: Sqlite, DynamoDb, Rotation, Brake, Undo, Kafka, Chart.
 # Builds driftless and the simulator, unless DRIFTLESS and DYNAMODB_SIMULATOR name them.
 set -euo pipefail
 cd "$(dirname "$0")/../.."

@@ -28,7 +28,7 @@ impl Reader {
     /// # Errors
     /// PositionLost, when the frame was removed or is not written yet; Corrupt, when anything on the way to it is
     /// damaged.
-    pub(crate) fn at_sequence(disk: Arc<dyn Disk>, keys: Keys, sequence: u64) -> Result<Self> {
+    pub fn at_sequence(disk: Arc<dyn Disk>, keys: Keys, sequence: u64) -> Result<Self> {
         let all = segments(&*disk)?;
         let first = all.iter().rev().find(|first| **first <= sequence);
         let lost = |why: String| Error::position_lost(why).during(format!("read the journal from frame {sequence}"));

@@ -14,6 +14,7 @@ pub mod freeze;
 pub mod guard;
 pub mod init;
 pub mod items;
+pub mod resource;
 pub mod rewind;
 pub mod standby;
 pub mod vital;

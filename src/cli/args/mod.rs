@@ -7,8 +7,10 @@ use clap::{ArgAction, ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
 mod failover;
+mod history;
 
 pub(crate) use self::failover::{Drill, Failback, Gate, Promote, Resume, Reverse};
+pub(crate) use self::history::{History, Show};
 
 /// The end of `--help`.
 const EXAMPLES: &str = "Examples:
@@ -19,6 +21,7 @@ const EXAMPLES: &str = "Examples:
   driftless status -c clone.yaml --watch    show the state and the lag of the replica
   driftless verify -c clone.yaml --repair   compare both sides, and correct the replica
   driftless promote -c clone.yaml           make the replica the live backend of its cluster
+  driftless show -c clone.yaml role/dev --at 1h | tctl create -f   bring back a role
   driftless restore -c back.yaml --at 2026-04-01T12:10:30Z   write the state at that time into an empty destination
 
 A configuration of `teleport backend clone` works unchanged:
@@ -140,7 +143,7 @@ journal.")]
     /// Write the changes of a past period from the journal into the destination
     #[command(after_help = "\
 Applies the configured filters, and does not contact the source. --from is a time (2026-04-01T12:10:30Z), or a \
-position as `status` and `journal show` print it. The destination must hold the state at --from: `restore --at` \
+position as `status` and `history --json` print it. The destination must hold the state at --from: `restore --at` \
 creates it. If a replay is interrupted, run it again, and it continues. When it is done, it removes its own records \
 from the destination.\n\n\
 With --json the last line is {\"event\":\"done\",\"name\":…,\"changes\":…,\"first\":…,\"last\":…,…}.")]
@@ -153,6 +156,10 @@ not contact the source. If a restore is interrupted, run it again, and it contin
 own records from the destination.\n\n\
 With --json the last line is {\"event\":\"done\",\"name\":…,\"at\":…,\"items\":…,\"changes\":…,\"last\":…,…}.")]
     Restore(Restore),
+    /// List what was created, updated and deleted, and when
+    History(History),
+    /// Print a resource as it was at a past time, for `tctl create -f`
+    Show(Show),
     /// Compare both sides, also while they change; exit code 4 if they differ
     #[command(after_help = "While `run` follows the source, changes that are still in flight do not count as \
                             differences, and --repair asks that process to correct the replica. If no process follows \
@@ -212,7 +219,7 @@ Stop the pipeline first. A shared slot and journal are removed with their last p
                             with 1."
     )]
     DropSlot(Target),
-    /// Inspect a journal: its segments, readers and changes, and whether it is undamaged
+    /// Inspect a journal: its segments, readers and snapshots, and whether it is undamaged
     #[command(
         subcommand,
         after_help = "\
@@ -394,34 +401,8 @@ pub(crate) struct Check {
 pub(crate) enum Journal {
     /// List segments, readers and snapshots
     Ls(Target),
-    /// Print changes as JSON lines; hides keys and values unless --values is given
-    #[command(after_help = "\
-Write a time as 2026-04-01T12:10:30Z. Write a position as `status` and this command print it: @…, or partition@… if \
-the journal has several partitions. --from shows what was committed at that time or later, or after that position. \
---until shows what was committed up to that time, or up to that position.")]
-    Show(Show),
     /// Read the whole journal and check every frame; exit code 4 if it is damaged
     Verify(Target),
-}
-
-/// Options of `journal show`.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct Show {
-    /// Which configuration.
-    #[command(flatten)]
-    pub target: Target,
-    /// Begin at this time, or after this position
-    #[arg(long, value_name = "TIME|POSITION")]
-    pub from: Option<String>,
-    /// End with this time or position
-    #[arg(long, value_name = "TIME|POSITION")]
-    pub until: Option<String>,
-    /// Print at most this many lines
-    #[arg(long, value_name = "N")]
-    pub limit: Option<u64>,
-    /// Show whole keys and bodies, which include the cluster's private keys
-    #[arg(long)]
-    pub values: bool,
 }
 
 /// Options of `demo`.

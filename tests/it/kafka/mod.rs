@@ -208,11 +208,11 @@ fn the_past_goes_from_a_journal_into_a_topic_and_from_a_topic_into_a_journal() {
     aim(&chain.applier, "apply", &side, &chain.sink.yaml());
     let recorder = chain.applier.start("capture", &[]);
     let has =
-        |site: &Site, text: &str, count| site.run("journal show", &["--json"]).stdout.matches(text).count() >= count;
-    chain.applier.wait("each partition has a snapshot", PATIENCE, || has(&chain.applier, "snapshot_ended", 3));
+        |verb: &str, text: &str, count| chain.applier.run(verb, &["--json"]).stdout.matches(text).count() >= count;
+    chain.applier.wait("each partition has a snapshot", PATIENCE, || has("journal ls", "\"ended\"", 3));
     let from = jiff::Timestamp::now().to_string();
     chain.change(1);
-    chain.applier.wait("the journals have the changes", PATIENCE, || has(&chain.applier, "\"op\":\"delete\"", 2));
+    chain.applier.wait("the journals have the changes", PATIENCE, || has("history /", "\"deleted\"", 2));
     chain.capture.until_caught_up(PATIENCE);
     assert!(recorder.stop(PATIENCE).success(), "{}", chain.applier.log());
 

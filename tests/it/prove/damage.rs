@@ -364,9 +364,7 @@ impl Case {
     /// Waits until the journal has `count` keys under `/held/`. With [`Ack::Journal`], PostgreSQL must know that.
     fn until_captured(&self, count: usize, ack: Ack) {
         let site = &self.site;
-        site.wait("the journal has the change", PATIENCE, || {
-            site.run("journal show", &["--json"]).stdout.matches("/held/").count() >= count
-        });
+        site.wait("the journal has the change", PATIENCE, || crate::history::count(site, "/held/") >= count);
         if let (Side::Pg(db), Ack::Journal) = (&self.source, ack) {
             let end = db.run("select pg_current_wal_lsn()");
             site.wait("the slot is confirmed", PATIENCE, || crate::capture::may_forget(db, &end));

@@ -34,5 +34,5 @@ pub use loopback::is_loopback;
 pub use position::{PartitionId, Position};
 pub use promotion::{PromotedRole, Promotion};
 pub use retention::Retention;
-pub use shown::{family, shown};
+pub use shown::{family, key_digest, shown};
 pub use slice::{Assignment, Slice};

@@ -10,8 +10,7 @@ const KINDS: [&str; 9] = ["connection", "connectors", "db", "default", "host", "
 
 /// Returns the text that shows `key` without its secrets. `table` is empty in key-value layouts.
 pub fn shown(table: &str, key: &[u8]) -> String {
-    let hash = uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, key).simple().to_string();
-    let hash = &hash[..12];
+    let hash = key_digest(key);
     if !table.is_empty() {
         return format!("{table} #{hash}");
     }
@@ -21,6 +20,11 @@ pub fn shown(table: &str, key: &[u8]) -> String {
         Some((kind, _)) => format!("{family}{kind}/… #{hash}"),
         None => format!("{family}… #{hash}"),
     }
+}
+
+/// Returns the twelve hexadecimal digits that stand for the secret parts of `key`.
+pub fn key_digest(key: &[u8]) -> String {
+    uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, key).simple().to_string()[..12].to_owned()
 }
 
 /// Returns a key's first component and the slashes around it: `/nodes/` for `/nodes/a`. The component must be 1 to 39

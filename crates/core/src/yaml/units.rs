@@ -64,13 +64,13 @@ fn split(text: &str) -> Option<(u64, &str)> {
 }
 
 /// What [`moment`] accepts, for errors.
-pub const MOMENT: &str = "a time such as 2026-04-01T12:10:30Z, a date, or an age such as 1h";
+pub const MOMENT: &str = "a time such as 2026-04-01T12:10:30Z, a date, an age such as 1h, or `now`";
 
-/// Reads a moment: a date, a date and a time, or a [`duration`] before `now`. Without an offset, it is in UTC.
+/// Reads a moment: a date, a date and a time, `now`, or a [`duration`] before it. Without an offset, it is in UTC.
 pub fn moment(text: &str, now: Timestamp) -> Option<Timestamp> {
     let in_utc = || Offset::UTC.to_timestamp(text.parse().ok()?).ok();
     let ago = || now.checked_sub(duration(text).filter(|_| text.ends_with(char::is_alphabetic))?).ok();
-    text.parse().ok().or_else(in_utc).or_else(ago)
+    text.parse().ok().or_else(in_utc).or_else(ago).or((text == "now").then_some(now))
 }
 
 #[cfg(test)]

@@ -1,0 +1,50 @@
+//! The options of `history` and `show`.
+
+use clap::Args;
+
+use super::Target;
+
+/// Options of `history`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+A time is an age (1h), `now`, a date, or a date and time (2026-04-01T12:10:30Z); UTC unless it has an offset. --json \
+prints positions. Heartbeats are left out unless you name them; / names everything.\n\n\
+Example: driftless history --since 1h role/dev --diff")]
+pub(crate) struct History {
+    /// Which configuration.
+    #[command(flatten)]
+    pub target: Target,
+    /// Only this resource (role/dev), kind (role), prefix of keys (/roles/), table, or row (public.accounts/42)
+    pub what: Option<String>,
+    /// Begin at this time, or after this position; by default where the history begins
+    #[arg(long, value_name = "TIME|POSITION")]
+    pub since: Option<String>,
+    /// End with this time or position
+    #[arg(long, value_name = "TIME|POSITION")]
+    pub until: Option<String>,
+    /// Show how each value changed
+    #[arg(long)]
+    pub diff: bool,
+    /// Also print names and values that may be secrets, such as tokens and private keys
+    #[arg(long)]
+    pub with_secrets: bool,
+}
+
+/// Options of `show`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Prints a resource whole or not at all. If it was deleted, says when, and exits with 2.\n\n\
+Example: driftless show role/dev --at 1h | tctl create -f")]
+pub(crate) struct Show {
+    /// Which configuration.
+    #[command(flatten)]
+    pub target: Target,
+    /// A resource (role/dev), kind (role), key (/roles/dev/params), table, or row (public.accounts/42)
+    pub what: String,
+    /// An age (1h), a date, a date and time, or a position; by default the end of the history
+    #[arg(long, value_name = "TIME|POSITION")]
+    pub at: Option<String>,
+    /// Print it although it may hold secrets, such as tokens and private keys
+    #[arg(long)]
+    pub with_secrets: bool,
+}

@@ -1,0 +1,139 @@
+//! Names, selects and decodes the rows of a journal: a cluster's items, or the rows of a raw pipeline.
+
+use std::sync::Arc;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use driftless_core::convert::Codec;
+use driftless_core::convert::columns::{Columns, Type, text};
+use driftless_core::endpoint::Settings;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Layout, Op, Row, shown};
+use driftless_teleport::filter::classes::{self, Class};
+use driftless_teleport::resource;
+use serde_json::Value;
+
+use crate::registry;
+
+/// Reads the rows of one source.
+pub(super) enum Items {
+    Cluster(Arc<dyn Codec>),
+    Raw(Arc<dyn Columns>),
+}
+
+/// Which items the user asks for. It may hold a secret, such as the name of a token.
+pub(super) enum Selector {
+    /// This name, and the names below it: `role/dev`, `role`, `public.accounts`.
+    Name(String),
+    Key(String),
+    Prefix(String),
+}
+
+impl Items {
+    pub(super) fn of(source: &dyn Settings) -> Result<Self> {
+        if source.layout() == Layout::Cluster {
+            return registry::codec(source).map(Self::Cluster);
+        }
+        let opaque = || Error::config(format!("cannot decode the raw rows of {}; use `restore`", source.backend()));
+        source.columns().map(Self::Raw).ok_or_else(opaque)
+    }
+
+    /// Reads a selector. `of_key` says what a text that begins with `/` selects.
+    pub(super) fn selector(&self, text: &str, of_key: fn(String) -> Selector) -> Result<Selector> {
+        if text.starts_with('/') {
+            return Ok(of_key(text.to_owned()));
+        }
+        if matches!(self, Self::Raw(_)) || text.contains('#') {
+            return Ok(Selector::Name(text.to_owned()));
+        }
+        let (word, name) = text.split_at(text.find('/').unwrap_or(text.len()));
+        // `tctl` takes plurals, too.
+        let kind = resource::kinds().find(|kind| *kind == word || word.strip_suffix('s') == Some(*kind));
+        kind.map(|kind| Selector::Name(format!("{kind}{}", name.trim_end_matches('/')))).ok_or_else(|| {
+            let kinds = resource::kinds().collect::<Vec<_>>().join(", ");
+            Error::config(format!(
+                "cannot find that kind of resource; give a key that begins with /, or one of {kinds}"
+            ))
+        })
+    }
+
+    /// Returns whether the change `row` concerns an item of `selector`.
+    pub(super) fn selects(&self, selector: &Selector, row: Row<'_>) -> Result<bool> {
+        let is_within = |name: &str, outer: &str| {
+            name.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        };
+        let (Selector::Name(text) | Selector::Key(text) | Selector::Prefix(text)) = selector;
+        if row.op == Op::Clear {
+            let rest = text.strip_prefix(&row.table.name);
+            return Ok(row.table.name.is_empty()
+                || matches!(self, Self::Cluster(_))
+                || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', ' '])));
+        }
+        // What `history` prints instead of a secret name selects that item, too.
+        if text.contains('#') && self.name(row, false)? == *text {
+            return Ok(true);
+        }
+        Ok(match (selector, self) {
+            (Selector::Name(_), _) => is_within(&self.name(row, true)?, text),
+            (Selector::Key(_), Self::Cluster(_)) => row.key == text.as_bytes(),
+            (Selector::Key(_), Self::Raw(_)) => self.name(row, true)? == *text,
+            (Selector::Prefix(_), Self::Cluster(_)) => row.key.starts_with(text.as_bytes()),
+            (Selector::Prefix(_), Self::Raw(_)) => self.name(row, true)?.starts_with(text),
+        })
+    }
+
+    /// Returns the name of a row's item. For a raw row, that is its table and the columns of its key, joined by `/`.
+    pub(super) fn name(&self, row: Row<'_>, with_secrets: bool) -> Result<String> {
+        let table = Some(&row.table.name).filter(|name| !name.is_empty());
+        Ok(match self {
+            _ if row.op == Op::Clear => table.map_or("everything", String::as_str).to_owned(),
+            Self::Cluster(_) => resource::name(row.key, with_secrets),
+            Self::Raw(_) if !with_secrets => shown(&row.table.name, row.key),
+            Self::Raw(columns) => {
+                let key = columns.key(row.table, row.key)?;
+                let key = key.iter().map(|part| part.as_str().map_or_else(|| part.to_string(), str::to_owned));
+                table.cloned().into_iter().chain(key).collect::<Vec<_>>().join("/")
+            }
+        })
+    }
+
+    /// Returns the class of a cluster's item.
+    pub(super) fn class(&self, row: Row<'_>) -> Option<Class> {
+        classes::of(row.key).filter(|_| matches!(self, Self::Cluster(_))).map(|known| known.class)
+    }
+
+    /// Returns whether the value of `row` is known to hold no secret.
+    pub(super) fn is_public(&self, row: Row<'_>) -> bool {
+        matches!(self, Self::Cluster(_)) && resource::is_public(row.key)
+    }
+
+    /// Returns the value of the put `row`. For a raw row, that is a JSON object of its columns.
+    pub(super) fn value(&self, row: Row<'_>) -> Result<Vec<u8>> {
+        let columns = match self {
+            Self::Cluster(codec) => return Ok(codec.item(row)?.value),
+            Self::Raw(columns) => columns,
+        };
+        let readable = |((name, kind), value): ((String, Type), Value)| {
+            let coded = value.as_str().filter(|_| kind == Type::Bytes);
+            let bytes = coded.and_then(|coded| BASE64_STANDARD.decode(coded).ok());
+            (name, bytes.map_or(value, |bytes| text(&bytes)))
+        };
+        let all = columns.describe(row.table)?.columns.into_iter().zip(columns.values(row)?);
+        Ok(all.map(readable).collect::<Value>().to_string().into_bytes())
+    }
+
+    /// See [`Codec::fill`].
+    pub(super) fn fill(&self, older: Row<'_>, patch: Row<'_>, out: &mut Vec<u8>) -> Result<bool> {
+        match self {
+            Self::Cluster(codec) => codec.fill(older, patch, out),
+            Self::Raw(columns) => columns.fill(older, patch, out),
+        }
+    }
+}
+
+/// Returns a value as lines of text: indented if it is JSON, and behind `base64:` if it is no text.
+pub(crate) fn readable(value: &[u8]) -> String {
+    match serde_json::from_slice::<Value>(value) {
+        Ok(object @ Value::Object(_)) => format!("{object:#}\n"),
+        _ => format!("{}\n", text(value).as_str().unwrap_or_default()),
+    }
+}
