@@ -6,8 +6,9 @@ import sandbox
 from chart import Chart
 from failover import Brake, DynamoDb, Kafka, Rotation, Sqlite
 from test_cluster import TestCluster
+from undo import Undo
 
-PROOFS = (Sqlite, DynamoDb, Rotation, Brake, Kafka, TestCluster, Chart)
+PROOFS = (Sqlite, DynamoDb, Rotation, Brake, Undo, Kafka, TestCluster, Chart)
 
 sandbox.isolate()
 unittest.main(defaultTest=[proof.__name__ for proof in PROOFS], verbosity=2)
