@@ -21,20 +21,50 @@ const PATIENCE: Duration = Duration::from_secs(60);
 fn main() {
     let seconds = std::env::var("DRIFTLESS_BENCH_SECONDS").ok().and_then(|text| text.parse().ok()).unwrap_or(20);
     println!("PROVE 3.7 delay: fsync of this disk takes {:.2} ms (median)", fsync_ms());
-    postgresql(seconds);
+    postgresql(seconds, &RAW);
+    postgresql(seconds, &CLUSTER);
     sqlite(seconds);
 }
 
-fn postgresql(seconds: u64) {
+/// A table of PostgreSQL whose rows have rising numbers.
+struct Layout {
+    name: &'static str,
+    /// More keys of `src` and of `dst`.
+    keys: [&'static str; 2],
+    create: &'static str,
+    /// Inserts the row `i`.
+    insert: &'static str,
+    newest: &'static str,
+}
+
+const RAW: Layout = Layout {
+    name: "postgresql → postgresql",
+    keys: [", layout: raw, tables: [\"public.*\"]", ", layout: raw"],
+    create: "create table t (id bigint primary key, payload text)",
+    insert: "insert into t select i, repeat('x', 200)",
+    newest: "select coalesce(max(id), 0) from t",
+};
+
+const CLUSTER: Layout = Layout {
+    name: "postgresql → postgresql, a cluster with its journal and brake",
+    keys: [""; 2],
+    create:
+        "create table kv (key bytea primary key, value bytea not null, expires timestamptz, revision uuid not null);
+             alter table kv replica identity full",
+    insert: "insert into kv select ('/apps/' || lpad(i::text, 9, '0'))::bytea, repeat('x', 200)::bytea, null, gen_random_uuid()",
+    newest: "select coalesce((select right(encode(key, 'escape'), 9) from kv order by key desc limit 1)::bigint, 0)",
+};
+
+fn postgresql(seconds: u64, &Layout { name, keys: [src, dst], create, insert, newest }: &Layout) {
     let settings = ["fsync=on", "shared_buffers=256MB"];
     let (source, sink) = (Pg::start("delay-source", &settings), Pg::start("delay-sink", &settings));
     let (from, to) = (source.database("delay"), sink.database("delay"));
-    source.psql(&from, "create table t (id bigint primary key, payload text)");
+    source.psql(&from, create);
     let site = Site::new(
         "delay",
         &format!(
-            "src: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
-             dst: {{ type: postgresql, conn_string: {:?}, layout: raw }}",
+            "src: {{ type: postgresql, conn_string: {:?}{src} }}\n\
+             dst: {{ type: postgresql, conn_string: {:?}{dst} }}",
             source.url(&from),
             sink.url(&to)
         ),
@@ -48,7 +78,7 @@ fn postgresql(seconds: u64) {
             on_runtime(async {
                 let (client, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
                 tokio::spawn(connection);
-                let newest = client.prepare("select coalesce(max(id), 0) from t").await.unwrap();
+                let newest = client.prepare(newest).await.unwrap();
                 let mut seen = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
                     let id: i64 = client.query_one(&newest, &[]).await.unwrap().get(0);
@@ -62,10 +92,7 @@ fn postgresql(seconds: u64) {
         let (mut client, connection) =
             tokio_postgres::connect(&source.url(&from), tokio_postgres::NoTls).await.unwrap();
         tokio::spawn(connection);
-        let insert = client
-            .prepare("insert into t select i, repeat('x', 200) from generate_series($1::bigint, $1 + 9) i")
-            .await
-            .unwrap();
+        let insert = client.prepare(&format!("{insert} from generate_series($1::bigint, $1 + 9) i")).await.unwrap();
         let mut committed = Vec::new();
         let begun = Instant::now();
         for n in 0..seconds * 100 {
@@ -81,7 +108,7 @@ fn postgresql(seconds: u64) {
     });
     site.until_caught_up(PATIENCE);
     stop.store(true, Ordering::Relaxed);
-    report("postgresql → postgresql", &committed, &reader.join().unwrap());
+    report(name, &committed, &reader.join().unwrap());
     assert!(program.stop(PATIENCE).success());
 }
 

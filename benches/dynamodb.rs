@@ -8,7 +8,7 @@
 //! sorts of work before, because the emulator becomes faster with use.
 //!
 //! *Read*: the stream of a table has twice as many puts. The emulator searches all of them for each page, and for each
-//! put. A loop of `GetRecords` reads them from the oldest one on. `driftless capture`, which was started before the
+//! put. A loop of `GetRecords` reads them from the oldest one on. A pipeline without `dst`, started before the
 //! puts and then stopped, reads them into its journal. The loop reads them once more and writes them into SQLite, one
 //! transaction for each page, which is what a copy costs here. `driftless run` follows them into a SQLite file. Each
 //! time runs from the first records that arrive to the last one (in the journal: durable). driftless may send requests
@@ -184,7 +184,7 @@ fn read(items: usize, repeat: usize) {
         copied.push(by_hand, follower.go_on(items));
     }
     source.server.service.end();
-    println!("PROVE 6.4 dynamodb read: bare GetRecords {}", read.told("records/s", "driftless capture"));
+    println!("PROVE 6.4 dynamodb read: bare GetRecords {}", read.told("records/s", "into the journal"));
     println!("PROVE 6.4 dynamodb copy: bare GetRecords and SQLite {}", copied.told("records/s", "driftless run"));
 }
 
@@ -269,7 +269,7 @@ impl Follower {
     }
 }
 
-/// `driftless capture`, stopped, and its journal.
+/// A pipeline without a destination, stopped, and its journal.
 struct Capture {
     site: Site,
     disk: Arc<dyn Disk>,
@@ -284,7 +284,7 @@ impl Capture {
         let site = Site::new("bench-dynamodb-capture", &yaml);
         let journal = site.folder().join("state/read/journal");
         let disk: Arc<dyn Disk> = Arc::new(Folder::at(&journal));
-        let running = site.start("capture", &[]);
+        let running = site.capture();
         site.wait("the capture has begun", PATIENCE, || journal.join("mark").exists());
         assert!(running.stop(PATIENCE).success(), "{}", site.log());
         Self { site, disk }
@@ -294,7 +294,7 @@ impl Capture {
     fn go_on(self, items: usize) -> f64 {
         let mut reader = Reader::at_beginning(Arc::clone(&self.disk), Keys::default()).unwrap();
         let (mut meter, begun) = (Meter::default(), Instant::now());
-        let running = self.site.start("capture", &[]);
+        let running = self.site.capture();
         let mut seen = 0;
         while seen < items {
             assert!(begun.elapsed() < PATIENCE, "{}", self.site.log());

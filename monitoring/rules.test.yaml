@@ -285,6 +285,25 @@ tests:
         eval_time: 60m
         exp_samples: [{ labels: '{alertname="PipelineRestartsOften", pipeline="contested"}', value: 1 }]
 
+  - name: BackupOld looks at the newest backup of all machines
+    interval: 1m
+    input_series:
+      - { series: 'up{job="driftless",instance="a"}', values: '1x70' }
+      - { series: 'driftless_backup_age_seconds{job="driftless",instance="a",pipeline="old"}', values: '0+60x70' }
+      - { series: 'driftless_backup_age_seconds{job="driftless",instance="a",pipeline="never"}', values: 'NaN+0x70' }
+      - { series: 'driftless_backup_age_seconds{job="driftless",instance="a",pipeline="new"}', values: '9x70' }
+      - { series: 'driftless_backup_age_seconds{job="driftless",instance="b",pipeline="new"}', values: 'NaN+0x70' }
+      - { series: 'driftless_backup_failing{job="driftless",instance="a",pipeline="new"}', values: '1x70' }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 9m
+      - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing"})
+        eval_time: 65m
+        exp_samples:
+          - { labels: '{alertname="BackupOld", pipeline="old"}', value: 1 }
+          - { labels: '{alertname="BackupOld", pipeline="never"}', value: 1 }
+          - { labels: '{alertname="BackupFailing", pipeline="new"}', value: 1 }
+
   - name: DrillOld and DrillNeverPassed look at the newest drill of all machines
     interval: 4m
     input_series:

@@ -188,6 +188,27 @@ groups:
             on {{ $labels.instance }} says which.
           document: docs/troubleshooting.md#another-process-has-taken-over
 
+      # A passive process reports NaN, and so does one that has never reached the bucket.
+      - alert: BackupOld
+        expr: >
+          count by (job, pipeline) (driftless_backup_age_seconds)
+          unless on (job, pipeline) driftless_backup_age_seconds < 300
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: The backup of {{ $labels.pipeline }} does not get the latest changes
+          description: The bucket or the source does not answer. Run `driftless status`, which names the problem.
+          document: docs/backups.md#what-you-may-rely-on
+
+      - alert: BackupFailing
+        expr: driftless_backup_failing == 1 and driftless_backup_age_seconds < 300
+        for: 1h
+        labels: { severity: ticket }
+        annotations:
+          summary: The backup of {{ $labels.pipeline }} is incomplete
+          description: Most likely a file of `backup.files` cannot be read. Run `driftless status`, which names it.
+          document: docs/backups.md#set-it-up
+
       # For a daily drill. Only the machine that runs it knows its age; the others report NaN, which `>= 0` leaves out.
       - alert: DrillOld
         expr: min by (job, pipeline) (driftless_drill_age_seconds >= 0) > 2 * 86400

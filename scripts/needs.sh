@@ -57,6 +57,10 @@ for part in "$@"; do
       need kcat kcat
       # An independent client of buckets.
       need rclone rclone
+      # An independent reader of backups.
+      need age age
+      need zstd zstd
+      need jq jq
       # Debian has no small S3 server with conditional writes, so scripts/go_server.sh builds one.
       need go golang-go
       ;;

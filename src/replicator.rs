@@ -140,7 +140,7 @@ impl Replicator {
     /// # Errors
     /// Config, if nothing was promoted, or if a pipeline renames or masks. Transient, if a side does not answer.
     pub async fn failback(&self) -> Result<Vec<FailedBack>> {
-        Box::pin(failback::failback(&self.written)).await
+        Box::pin(failback::failback(&self.written.with_replicas()?)).await
     }
 
     /// Opens all pipelines, ready to run.

@@ -3,7 +3,8 @@
 use std::io::Write as _;
 
 use driftless_core::error::{Error, Result};
-use driftless_teleport::init::{Input, Request};
+use driftless_journal::backup::Keyring;
+use driftless_teleport::init::{BackupRequest, Input, Request};
 use serde_json::json;
 
 use crate::cli::args::Init;
@@ -21,7 +22,9 @@ pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
         (None, Some(file)) => (Input::HelmValues, file.as_path()),
         (None, None) => return Err(Error::bug("cannot run `init`: the command line names no cluster")),
     };
+    let backup = options.backup_to.as_deref().map(|uri| (uri, Keyring::generate()));
     let request = Request {
+        backup: backup.as_ref().map(|(uri, (_, recipient))| BackupRequest { uri, recipient: recipient.reveal() }),
         input,
         to: options.to.as_deref(),
         to_state: options.to_state.as_deref(),
@@ -34,6 +37,9 @@ pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
         init::init(&request, || Ok(options.enable_streams || ask_yes_no("--enable-streams", STREAM_QUESTION)?))?;
     for warning in &written.warnings {
         tracing::warn!("{warning}");
+    }
+    if let Some((uri, (identity, _))) = &backup {
+        hand_over(uri, identity.reveal(), &written.files, options.output.as_ref().map(|_| printer))?;
     }
     let file = options.output.as_ref().map(|file| file.display().to_string());
     match &file {
@@ -57,4 +63,32 @@ pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
         drop(writeln!(std::io::stderr(), "{next}:\n  driftless check -c {file}\n  driftless run -c {file}"));
     }
     Ok(())
+}
+
+/// Shows the identity of a new backup, and how to protect its bucket. Without `printer`, stdout is for the file.
+fn hand_over(uri: &str, identity: &str, files: &[std::path::PathBuf], printer: Option<Printer>) -> Result<()> {
+    let files: Vec<_> = files.iter().map(|file| file.display().to_string()).collect();
+    let mut text = format!(
+        "Only this identity can read the backup. It is stored nowhere, and never shown again.\nSave these two lines as a \
+         file, away from this cluster and its cloud account:\n\n# driftless restore --from {} --identity FILE --to \
+         sqlite:///DIR --files-to DIR\n{identity}\n\nThe backup also has these files:\n",
+        driftless_teleport::freeze::shell_word(uri)
+    );
+    text.extend(files.iter().map(|file| format!("  {file}\n")));
+    let protection = init::protection(uri);
+    if let Some((policy, [first, second])) = &protection {
+        text +=
+            &format!("Create the bucket, and lock it, so that nobody can delete an object for 30 days:\n  {first}\n");
+        text += &format!("  {second}\nAllow driftless only this:\n  {policy}\n");
+    }
+    let (policy, lock) = protection.unzip();
+    match printer {
+        Some(printer) => printer.event(
+            "backup",
+            &json!({"identity": identity, "files": files, "policy": policy, "lock": lock}),
+            &(text + "\n"),
+        ),
+        None => writeln!(std::io::stderr(), "{text}")
+            .map_err(|error| Error::config("cannot show the identity").because(error)),
+    }
 }

@@ -3,7 +3,9 @@
 //! The library returns values and prints nothing. This module prints the values. Only `print.rs` writes to stdout;
 //! logs, progress and errors go to stderr.
 
+mod archive;
 mod args;
+mod backup;
 #[cfg(feature = "sqlite")]
 mod demo;
 mod exit;
@@ -30,7 +32,8 @@ mod work;
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
-use args::{Cli, Command, Follow, LogFormat, Output, Overwrite, Target};
+use archive::Archive;
+use args::{ArchiveArgs, Cli, Command, Follow, LogFormat, Output, Overwrite, Target};
 use clap::Parser as _;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Level, Slice};
@@ -109,7 +112,8 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
             block_on(check(&Replicator::new(load(&options.target)?)?, options.print_iam, printer))
         }
         Command::Promote(options) => {
-            let mut config = load(&options.target)?;
+            let (keys, mut config) = (archive::identity(options.identity.as_deref())?, load(&options.target)?);
+            keys.iter().try_for_each(|keys| config.read_backups_with(keys))?;
             config.standby.operator_role = options.operator_role.clone().or(config.standby.operator_role);
             block_on(Box::pin(failover::promote(&Replicator::new(config)?, options, printer)))
         }
@@ -131,26 +135,23 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
         Command::Reverse(options) => reverse(options, printer),
         Command::Forget(target) => block_on(failover::forget(&load(target)?, printer)),
         Command::DropSlot(target) => block_on(drop_slot(&require_rows(load_as_named(target)?)?, target, printer)),
-        Command::Capture(target) => {
-            let config = require_rows(load_as_named(target)?)?;
-            block_on(async { ops::capture::capture(&config, &signals::listen()?).await.map(|()| Exit::Done) })
-        }
+        Command::Backup(options) => backup::run(options, printer),
         Command::Run(options) => block_on(work::run(&Replicator::new(to_write(options)?)?, options, printer)),
-        Command::Clone(options) => block_on(work::clone(&Replicator::new(to_write(options)?)?, printer)),
+        Command::Clone(options) => {
+            block_on(work::clone(&Replicator::new(to_write(options)?.with_replicas()?)?, printer))
+        }
         Command::Replay(options) => {
-            let config = load_for_history(&options.target, options.overwrite)?;
-            block_on(past::replay(config, options, printer))
+            block_on(Box::pin(past::replay(load_for_history(&options.archive, options.overwrite)?, options, printer)))
         }
         Command::Restore(options) => {
-            let config = load_for_history(&options.target, options.overwrite)?;
-            block_on(past::restore(config, options, printer))
+            block_on(Box::pin(past::restore(load_for_history(&options.archive, options.overwrite)?, options, printer)))
         }
         Command::Verify(options) => {
             let config = load_to_write(&options.target, options.overwrite, options.replace_copy, options.takeover)?;
-            block_on(work::compare(&Replicator::new(config)?, options, printer))
+            block_on(work::compare(&Replicator::new(config.with_replicas()?)?, options, printer))
         }
-        Command::History(options) => undo::run(&options.target, |journals| undo::history(journals, options, printer)),
-        Command::Show(options) => undo::run(&options.target, |journals| undo::show(journals, options, printer)),
+        Command::History(options) => undo::history(options, printer),
+        Command::Show(options) => undo::show(options, printer),
         Command::Journal(what) => journal::run(what, printer),
         Command::Completions { shell } => manual::completions(*shell, printer).map(|()| Exit::Done),
         Command::Man { dir } => manual::pages(dir).map(|()| Exit::Done),
@@ -236,25 +237,30 @@ fn load_to_write(target: &Target, overwrite: Overwrite, replace_copy: bool, take
 /// Opens the pipelines for a command whose only permission is `--replace-copy`.
 fn replacing(target: &Target, replace_copy: bool) -> Result<Replicator> {
     let permissions = Permissions { replace_copy, ..Permissions::default() };
-    Replicator::new(Config { permissions, ..require_rows(load(target)?)? })
+    Replicator::new(Config { permissions, ..require_rows(load(target)?.with_replicas()?)? })
 }
 
 /// Reads the configuration of `restore` or `replay`. These never reverse a pipeline: they would write to its `src`.
-fn load_for_history(target: &Target, overwrite: Overwrite) -> Result<Config> {
-    let mut config = load_to_write(target, overwrite, false, false)?;
-    for back in direction::remembered(&config).keys().map(|name| direction::back_name(name)) {
+fn load_for_history(args: &ArchiveArgs, overwrite: Overwrite) -> Result<Archive> {
+    let mut archive = Archive::load(args, |target| require_rows(load(target)?))?;
+    archive.config.permissions.overwrite_live_cluster = overwrite.overwrite_live_cluster;
+    for back in direction::remembered(&archive.config)
+        .keys()
+        .filter(|_| args.identity.is_none())
+        .map(|name| direction::back_name(name))
+    {
         tracing::warn!(
             "this journal lacks the time after a failover; for that, use a file with `name: {back}`, whose `src` is \
              the backend that was live then"
         );
     }
-    config.select(&target.pipelines)?;
-    require_rows(config)
+    archive.config.select(&args.pipelines)?;
+    Ok(archive)
 }
 
 /// Fails if none of the chosen pipelines copies a database. Commands that cannot work on objects call this.
 fn require_rows(config: Config) -> Result<Config> {
-    if config.pipelines.is_empty() {
+    if config.sources().next().is_none() {
         return Err(Error::config(format!(
             "cannot use pipeline {}: it copies objects, and this command works only on a database; choose another \
              pipeline",

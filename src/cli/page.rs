@@ -89,7 +89,11 @@ fn headline(pipelines: &[PipelineInfo<'_>], now: Micros) -> Headline {
     }
     let seconds = active.iter().filter_map(|shown| risk(&shown.status, now)).fold(0.0, f64::max);
     let lost = span(seconds);
-    let is_odd = |shown: &&PipelineInfo<'_>| shown.unready.is_some() || !reasons(&shown.status).is_empty();
+    let is_odd = |shown: &&PipelineInfo<'_>| {
+        shown.status.backup.as_ref().is_some_and(|backup| backup.error.is_some())
+            || shown.unready.is_some()
+            || !reasons(&shown.status).is_empty()
+    };
     let (class, next) = match active.iter().any(is_odd) {
         true => ("warn", "Look at the reason below."),
         false => ("ok", "There is nothing to do."),
@@ -142,7 +146,8 @@ fn section(shown: &PipelineInfo<'_>, now: Micros) -> Value {
     ];
     let events: Vec<Value> =
         history.events().map(|event| context! { at => time(event.at), what => event.what }).collect();
-    context! { name => status.name, class, state, source, sink, copy, why, charts, events }
+    let backup = status.backup.as_ref().map(super::print::backup_sentence);
+    context! { name => status.name, backup, class, state, source, sink, copy, why, charts, events }
 }
 
 /// Returns a line chart of `values`, with their maximum in the caption. The y-axis reaches at least `top`, so that

@@ -1,26 +1,34 @@
 //! `replay` and `restore`: handles signals, shows progress and prints the last line of output.
 
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Instant;
 
 use driftless_core::error::{Error, Result};
+use driftless_core::model::{Layout, commit_time};
 use driftless_engine::status::StatusHandle;
+use driftless_journal::backup::Download;
+use driftless_teleport::cluster::read_authorities;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use crate::cli::archive::{Archive, window};
 use crate::cli::args::{Replay, Restore};
 use crate::cli::exit::Exit;
-use crate::cli::print::{Printer, columns, number};
+use crate::cli::print::{Printer, columns, line, number, reach};
 use crate::cli::{progress, signals, test_cluster};
-use crate::config::{Config, Pipeline};
+use crate::config::{Config, Pipeline, aimed};
+use crate::ops::backup::{files, read};
 use crate::ops::journal::Bound;
 use crate::ops::local::Local;
 use crate::ops::outcome::{PlannedChanges, Replayed, Restored};
 use crate::ops::replay::{self, ReplayOptions, dry_run};
 use crate::ops::restore;
 use crate::ops::shared::Log;
+use crate::registry::codec;
 
-pub(super) async fn replay(config: Config, options: &Replay, printer: Printer) -> Result<Exit> {
+pub(super) async fn replay(archive: Archive, options: &Replay, printer: Printer) -> Result<Exit> {
     let wanted = ReplayOptions {
         since: options.since.parse()?,
         until: options.until.as_deref().map(str::parse).transpose()?,
@@ -28,11 +36,22 @@ pub(super) async fn replay(config: Config, options: &Replay, printer: Printer) -
         force: options.force,
         test_cluster: options.test_cluster,
     };
+    let download = match archive.backup()? {
+        Some(backup) => {
+            Some(read::download(&backup, window(Some(&wanted.since), wanted.until.as_ref())?, false).await?)
+        }
+        None => None,
+    };
+    if let Some(next) = download.as_ref().and_then(|download| download.continues) {
+        tracing::warn!("the replay ends early, at a gap in the backup; that goes on with a snapshot of {next}");
+    }
+    let (config, backup) = aim(&archive, download, options.to.as_deref())?;
     let config =
         if options.test_cluster { test_cluster::configure(config, options.pseudonyms.as_deref())? } else { config };
     if options.dry_run {
         for pipeline in &config.pipelines {
-            let (whole, planned) = dry_run(&config, pipeline, &open(&config, pipeline, "replay")?, &wanted).await?;
+            let (whole, planned) =
+                dry_run(&config, pipeline, &open(&config, pipeline, backup.as_ref(), "replay")?, &wanted).await?;
             let mut value = to_json(&whole)?;
             value["classes"] = to_json(&planned)?;
             printer.event("dry_run", &value, &dry_run_text(&whole, &planned))?;
@@ -40,23 +59,104 @@ pub(super) async fn replay(config: Config, options: &Replay, printer: Printer) -
         return Ok(Exit::Done);
     }
     let stop = signals::listen()?;
-    each(&config, "replay", printer, replayed, async |pipeline, log, status| {
+    each(&config, backup.as_ref(), "replay", printer, replayed, async |pipeline, log, status| {
         replay::replay(&config, pipeline, log, &wanted, status, stop.clone()).await
     })
     .await
 }
 
-pub(super) async fn restore(config: Config, options: &Restore, printer: Printer) -> Result<Exit> {
-    let at: Bound = options.at.parse()?;
-    let stop = signals::listen()?;
-    each(&config, "restore", printer, restored, async |pipeline, log, status| {
-        restore::restore(&config, pipeline, log, &at, options.force, status, stop.clone()).await
+pub(super) async fn restore(archive: Archive, options: &Restore, printer: Printer) -> Result<Exit> {
+    let (at, download) = match (options.at.as_deref().map(str::parse).transpose()?, archive.backup()?) {
+        (at, None) => (at.unwrap_or(Bound::End), None),
+        (Some(at), Some(backup)) => {
+            let download = read::download(&backup, window(Some(&at), Some(&at))?, false).await?;
+            (at, Some(download))
+        }
+        (None, Some(backup)) => {
+            let (download, hold) = read::download_good(&backup).await?;
+            if let Some(hold) = &hold {
+                let text = format!(
+                    "STOPPING EARLY, before changes that nobody has accepted: {}. Later changes are left out, locks too; \
+                     `driftless history` lists them, and `--at end` restores them",
+                    hold.damage
+                );
+                printer.event("held", hold, &line(text))?;
+            }
+            (
+                hold.and_then(|hold| hold.before).map_or(Bound::End, |at| Bound::Time(at.as_microsecond())),
+                Some(download),
+            )
+        }
+    };
+    if let Some(download) = &download {
+        restore_files(download, options.files_to.as_deref(), printer)?;
+        if options.files_to.is_some() && options.to.is_none() {
+            return Ok(Exit::Done);
+        }
+        let complete = download.last.complete;
+        if !matches!(at, Bound::Time(at) if commit_time(at) <= complete) {
+            printer.event(
+                "backup",
+                &json!({ "complete": complete }),
+                &line(format!("the backup {}", reach(complete))),
+            )?;
+        }
+    }
+    let ((config, backup), stop) = (aim(&archive, download, options.to.as_deref())?, signals::listen()?);
+    each(&config, backup.as_ref(), "restore", printer, restored, async |pipeline, log, status| {
+        let restored = restore::restore(&config, pipeline, log, &at, options.force, status, stop.clone()).await?;
+        if restored.is_some()
+            && backup.is_some()
+            && pipeline.dst.layout() == Layout::Cluster
+            && pipeline.rules.is_empty()
+        {
+            describe_cluster(&config, pipeline, printer).await?;
+        }
+        Ok(restored)
     })
     .await
 }
 
+fn restore_files(download: &Download, folder: Option<&Path>, printer: Printer) -> Result<()> {
+    for file in download.files.values() {
+        let Some(folder) = folder else {
+            tracing::info!("the backup also has {}; `--files-to DIR` restores it", file.path.display());
+            continue;
+        };
+        let path = files::restore(file, folder)?.display().to_string();
+        printer.event("file", &json!({ "path": path }), &line(format!("restored {path}, mode {:o}", file.mode)))?;
+    }
+    Ok(())
+}
+
+/// Prints which cluster the destination holds now, or why no auth server may start there.
+async fn describe_cluster(config: &Config, pipeline: &Pipeline, printer: Printer) -> Result<()> {
+    let found = read_authorities(&*config.open_sink(pipeline)?.store, &*codec(&*pipeline.dst)?).await?;
+    if let Some(why) = found.refusals().first() {
+        tracing::warn!("{why}; if this was a cluster, restore an earlier time with `--at`");
+        return Ok(());
+    }
+    let pins: Vec<_> = found.own().filter(|one| one.kind == "host").flat_map(|one| one.pins.clone()).collect();
+    let text = format!("cluster {}, CA pin {}", found.cluster, pins.join(" "));
+    printer.event("cluster", &json!({ "cluster": found.cluster, "pins": pins }), &line(text))
+}
+
+/// Returns the pipelines that write the history to their destinations, and the backup as a journal.
+fn aim(archive: &Archive, download: Option<Arc<Download>>, to: Option<&str>) -> Result<(Config, Option<Log>)> {
+    let (pipelines, log) = match download.map(|download| archive.reader_of(download)).transpose()? {
+        Some((pipeline, log)) => (vec![pipeline], Some(log)),
+        None if to.is_some() => (archive.one_source()?, None),
+        None => (archive.config.sources().collect(), None),
+    };
+    let pipelines = pipelines.into_iter().map(|one| aimed(one, to, archive.config.timing)).collect::<Result<_>>()?;
+    Ok((Config { pipelines, ..archive.config.clone() }, log))
+}
+
 /// Opens the history of a pipeline. Fails if there is none, or if it belongs to another source.
-fn open(config: &Config, pipeline: &Pipeline, verb: &str) -> Result<Log> {
+fn open(config: &Config, pipeline: &Pipeline, backup: Option<&Log>, verb: &str) -> Result<Log> {
+    if let Some(backup) = backup {
+        return Ok(backup.clone());
+    }
     let log = Log::of(config, pipeline)?;
     // Two configurations without a `name` use the same journal, which holds the changes of only one source.
     let captured = Local::new(&config.state_dir, pipeline.reader.as_str()).sides();
@@ -75,6 +175,7 @@ fn open(config: &Config, pipeline: &Pipeline, verb: &str) -> Result<Log> {
 /// Runs `work` for each pipeline, and shows its progress and its result. Fails if `work` was stopped before its end.
 async fn each<T: Serialize>(
     config: &Config,
+    backup: Option<&Log>,
     verb: &str,
     printer: Printer,
     to_text: fn(&T, f64) -> String,
@@ -84,7 +185,7 @@ async fn each<T: Serialize>(
         let begun = Instant::now();
         let name = &pipeline.name;
         let status = StatusHandle::new(name);
-        let log = open(config, pipeline, verb)?;
+        let log = open(config, pipeline, backup, verb)?;
         let working = Box::pin(work(pipeline, &log, status.clone()));
         let done = progress::during(vec![status], !printer.json, working).await?.ok_or_else(|| {
             let only = if config.pipelines.len() > 1 { format!(" with `-p {name}`") } else { String::new() };
@@ -121,8 +222,9 @@ fn restored(done: &Restored, seconds: f64) -> String {
     let Restored { name, at, snapshot, snapshot_ended, items, changes, place, .. } = done;
     let (items, changes, ended) =
         (number(*items), number(*changes), snapshot_ended.map_or("an unknown time".into(), |at| at.to_string()));
+    let place = if place.is_empty() { String::new() } else { format!(" ({place})") };
     format!(
-        "{name}: restored the state at {at} ({place}) from snapshot {snapshot} (completed at {ended}): {items} items \
+        "{name}: restored the state at {at}{place} from snapshot {snapshot} (completed at {ended}): {items} items \
          and {changes} changes, in {seconds:.1} s\n"
     )
 }

@@ -12,6 +12,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Level, time};
 use driftless_core::timing::wall_clock;
 use driftless_core::yaml::write::printable;
+use driftless_engine::status::BackupStatus;
 use serde::Serialize;
 use serde_json::json;
 
@@ -194,6 +195,7 @@ pub(super) fn table(views: &[View]) -> String {
         if !said.is_empty() {
             out.push_str(&line(format!("{}: {said}", view.name)));
         }
+        out.extend(view.backup.iter().map(|backup| line(format!("{}: {}", view.name, backup_sentence(backup)))));
         if view.left_out > 0 {
             let count = number(view.left_out);
             out.push_str(&format!(
@@ -204,6 +206,20 @@ pub(super) fn table(views: &[View]) -> String {
         }
     }
     out
+}
+
+/// Says how current the backup of a running pipeline is.
+pub(super) fn backup_sentence(BackupStatus { complete, error, has_replica }: &BackupStatus) -> String {
+    // Without a replica, the error is among the reasons.
+    let error = error.iter().filter(|_| *has_replica).flat_map(|error| ["; ", error]).collect::<String>();
+    format!("the backup {}{error}", reach(*complete))
+}
+
+/// Says up to when a backup has every change, and how long ago that is.
+pub(super) fn reach(complete: Option<jiff::Timestamp>) -> String {
+    let Some(at) = complete else { return "has got nothing from this process yet".to_owned() };
+    let age = jiff::SignedDuration::from_secs(jiff::Timestamp::now().duration_since(at).as_secs().max(0));
+    format!("has every change up to {at:.0}, {age:#} ago")
 }
 
 /// Returns the lag of a pipeline as text. The lag is `unknown` until the copy has been consistent.
@@ -219,7 +235,8 @@ pub(super) fn lag(view: &View) -> String {
 
 /// Returns one sentence that tells an operator how current the copy is.
 fn sentence(view: &View) -> String {
-    let is_followed = matches!(view.state, State::Following | State::CatchingUp);
+    let is_followed = matches!(view.state, State::Following | State::CatchingUp)
+        && view.backup.as_ref().is_none_or(|backup| backup.has_replica);
 
     match view.lag_seconds {
         Some(lag) if is_followed && lag >= 1.0 => {

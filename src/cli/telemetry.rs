@@ -172,6 +172,8 @@ fn describe() {
     describe_counter!(names::REJECTED, Unit::Count, "Forged, malformed or replayed records in a Kafka topic");
     describe_counter!(names::LISTINGS, Unit::Count, "Successful full listings of objects");
     describe_gauge!(names::REWRITTEN, Unit::Count, "Objects overwritten at the source, possibly by a forgery");
+    describe_gauge!(names::BACKUP_AGE, Unit::Seconds, "Time since the backup last had every change; NaN if unknown");
+    describe_gauge!(names::BACKUP_FAILING, "1 if shipping the backup fails, or leaves a file out");
     describe_gauge!(names::DRILL_AGE, Unit::Seconds, "Time since the last drill that passed; NaN if none has");
     describe_gauge!(names::READY, "1 if /readyz answers 200 for the pipeline");
 }

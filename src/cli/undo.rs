@@ -1,55 +1,39 @@
 //! `history` and `show`: chooses the journals, and prints. Both block on local files, because the process has nothing
 //! else to do.
 
-use std::sync::Arc;
-
 use driftless_core::convert::columns::text;
-use driftless_core::endpoint::Settings;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Layout, Slice};
+use driftless_core::model::Slice;
 use driftless_teleport::freeze::shell_word;
 use jiff::Timestamp;
 use serde_json::json;
 
-use crate::cli::args::{History, Show, Target};
+use crate::cli::archive::{Archive, window};
+use crate::cli::args::{ArchiveArgs, History, Show};
 use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, json_line, line, number, write};
 use crate::cli::{block_on, load_as_named, require_rows};
-use crate::config::Config;
+use crate::config::AnyPipeline;
+use crate::ops::backup::read;
 use crate::ops::direction;
 use crate::ops::history::show::{Deletion, Shown};
 use crate::ops::history::{self, Diff, Entry, Query, Summary, readable};
 use crate::ops::journal::Bound;
 use crate::ops::shared::{FOLDER, Log};
 
-/// A journal, and the settings of the source whose changes it has.
-type Recorded = (Log, Arc<dyn Settings>);
-
-/// Runs `command` on the history of one source: one journal, or one for each partition of a topic.
-pub(super) fn run(target: &Target, command: impl FnOnce(&[Recorded]) -> Result<()>) -> Result<Exit> {
-    let config = require_rows(load_as_named(target)?)?;
-    block_on(async { command(&open(&config, target)?).map(|()| Exit::Done) })
+fn load(args: &ArchiveArgs) -> Result<Archive> {
+    Archive::load(args, |target| require_rows(load_as_named(target)?))
 }
 
-/// Opens the journals. Of several pipelines, prefers those of a cluster's state, and then those with a journal.
-fn open(config: &Config, target: &Target) -> Result<Vec<Recorded>> {
-    let ranked = config.pipelines.iter().map(|one| ((one.src.layout() == Layout::Cluster, one.is_journaled()), one));
-    let best = ranked.clone().map(|(rank, _)| rank).max();
-    let mut chosen: Vec<_> = ranked.filter(|(rank, _)| Some(*rank) == best).map(|(_, one)| one).collect();
-    chosen.sort_by_key(|one| &one.reader);
-    chosen.dedup_by_key(|one| &one.reader);
-    let mut names: Vec<_> = chosen.iter().map(|one| Slice::pipeline(&one.name)).collect();
-    names.dedup();
-    if names.len() > 1 {
-        let names = names.join(" or -p ");
-        return Err(Error::config(format!("cannot read the history of several sources at once; add -p {names}")));
-    }
-    for back in names.into_iter().map(direction::back_name) {
-        if target.pipelines.is_empty() && config.state_dir.join(&back).join(FOLDER).is_dir() {
+/// Opens the journals of one source: one, or one for each partition of a topic.
+fn journals(archive: &Archive, args: &ArchiveArgs) -> Result<Vec<(AnyPipeline, Log)>> {
+    let (config, chosen) = (&archive.config, archive.one_source()?);
+    for back in chosen.iter().take(1).map(|one| direction::back_name(Slice::pipeline(&one.name))) {
+        if args.pipelines.is_empty() && config.state_dir.join(&back).join(FOLDER).is_dir() {
             tracing::warn!("this history lacks the time after a failover; for that, add -p {back}");
         }
     }
-    chosen.into_iter().map(|one| Ok((Log::of(config, one)?, Arc::clone(&one.src)))).collect()
+    chosen.into_iter().map(|one| Log::of(config, &one).map(|log| (one, log))).collect()
 }
 
 fn bound(text: Option<&String>) -> Result<Option<Bound>> {
@@ -60,7 +44,8 @@ fn when(time: Option<Timestamp>) -> String {
     time.map_or_else(|| "an unknown time".to_owned(), |time| format!("{time:.0}"))
 }
 
-pub(super) fn history(journals: &[Recorded], options: &History, printer: Printer) -> Result<()> {
+pub(super) fn history(options: &History, printer: Printer) -> Result<Exit> {
+    let archive = load(&options.archive)?;
     let query = Query {
         what: options.what.as_deref(),
         since: bound(options.since.as_ref())?,
@@ -69,11 +54,24 @@ pub(super) fn history(journals: &[Recorded], options: &History, printer: Printer
         with_secrets: options.with_secrets,
     };
     let mut print = |entry: Entry<'_>| write(&if printer.json { json_line(&entry) } else { entry_text(&entry) });
-    for (log, source) in journals {
-        let summary = history::history(log, &**source, &query, &mut print)?;
-        printer.event("done", &summary, &summary_text(&summary))?;
-    }
-    Ok(())
+    let mut list = |(pipeline, log): (AnyPipeline, Log)| {
+        let summary = history::history(&log, &*pipeline.src, &query, &mut print)?;
+        printer.event("done", &summary, &summary_text(&summary))
+    };
+    let Some(backup) = archive.backup()? else {
+        return journals(&archive, &options.archive)?.into_iter().try_for_each(list).map(|()| Exit::Done);
+    };
+    let mut window = window(query.since.as_ref(), query.until.as_ref())?;
+    block_on(async {
+        loop {
+            let download = read::download(&backup, window, true).await?;
+            let next = download.continues.filter(|next| Some(*next) > window.since);
+            list(archive.reader_of(download)?)?;
+            let Some(next) = next else { return Ok(Exit::Done) };
+            tracing::warn!("the backup goes on with a snapshot of {next}; changes before that may be missing");
+            window.since = Some(next);
+        }
+    })
 }
 
 fn entry_text(entry: &Entry<'_>) -> String {
@@ -100,16 +98,29 @@ fn summary_text(Summary { name, changes, heartbeats, earliest, latest }: &Summar
     format!("{name}: {changes}{hidden}; the history reaches from {from} to {to}\n")
 }
 
-pub(super) fn show(journals: &[Recorded], options: &Show, printer: Printer) -> Result<()> {
-    let (at, mut all) = (bound(options.at.as_ref())?, Shown::default());
-    for (log, source) in journals {
-        let shown = history::show::show(log, &**source, &options.what, at.as_ref(), options.with_secrets)?;
+pub(super) fn show(options: &Show, printer: Printer) -> Result<Exit> {
+    let (archive, at) = (load(&options.archive)?, bound(options.at.as_ref())?);
+    block_on(async {
+        let logs = match archive.backup()? {
+            None => journals(&archive, &options.archive)?,
+            Some(backup) => {
+                vec![archive.reader_of(read::download(&backup, window(at.as_ref(), at.as_ref())?, false).await?)?]
+            }
+        };
+        print_items(&logs, at.as_ref(), options, printer).map(|()| Exit::Done)
+    })
+}
+
+fn print_items(logs: &[(AnyPipeline, Log)], at: Option<&Bound>, options: &Show, printer: Printer) -> Result<()> {
+    let mut all = Shown::default();
+    for (pipeline, log) in logs {
+        let shown = history::show::show(log, &*pipeline.src, &options.what, at, options.with_secrets)?;
         all.items.extend(shown.items);
         all.deleted = all.deleted.into_iter().chain(shown.deleted).max_by_key(|deleted| deleted.time);
         all.is_partial |= shown.is_partial;
     }
     if all.items.is_empty() {
-        return Err(Error::config(absence(&all, &options.target)));
+        return Err(Error::config(absence(&all, &options.archive)));
     }
     if all.is_partial {
         tracing::warn!("{NO_SNAPSHOT}, so only items that have changed are known");
@@ -126,7 +137,7 @@ pub(super) fn show(journals: &[Recorded], options: &Show, printer: Printer) -> R
 const NO_SNAPSHOT: &str = "no snapshot reaches that moment without a gap";
 
 /// Says why there is nothing to show. Does not repeat the user's words, which may name a token.
-fn absence(shown: &Shown, target: &Target) -> String {
+fn absence(shown: &Shown, target: &ArchiveArgs) -> String {
     let Some(Deletion { name, time, last, is_public }) = &shown.deleted else {
         return match shown.is_partial {
             true => format!("cannot show the item: {NO_SNAPSHOT}; `driftless journal ls` lists the snapshots"),
@@ -134,8 +145,11 @@ fn absence(shown: &Shown, target: &Target) -> String {
         };
     };
     let remedy = last.as_ref().map_or("the history lacks its last version".to_owned(), |last| {
-        let (last, config) = (last.to_string(), target.config.to_string_lossy());
-        let mut words = vec!["driftless", "show", name, "--at", &last, "-c", &config];
+        let last = last.to_string();
+        let [config, identity] = [&target.config, &target.identity].map(|file| file.as_ref()?.to_str());
+        let given = [("-c", config), ("--from", target.from.as_deref()), ("--identity", identity)];
+        let mut words = vec!["driftless", "show", name, "--at", &last];
+        words.extend(given.into_iter().filter_map(|(option, value)| Some([option, value?])).flatten());
         words.extend(target.pipelines.iter().flat_map(|pipeline| ["-p", pipeline]));
         words.extend((!is_public).then_some("--with-secrets"));
         format!("for its last version, run: {}", words.into_iter().map(shell_word).collect::<Vec<_>>().join(" "))

@@ -5,9 +5,11 @@
 //! line and the key. It never shows a value, because connection strings contain passwords. `docs/configuration.md`
 //! describes every key.
 
+mod backup;
 mod objects;
 mod pipeline;
 mod rules;
+mod sharing;
 mod side;
 mod standby;
 mod timing;
@@ -16,6 +18,8 @@ use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+pub use backup::Backup;
+use driftless_core::endpoint::Side;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Slice;
 use driftless_core::timing::Timing;
@@ -23,10 +27,12 @@ use driftless_core::yaml::tree::{self, Value};
 use driftless_core::yaml::{Context, Environment, Process, Section, expand};
 use driftless_engine::admit::Permissions;
 pub use driftless_engine::brake::Threshold;
+pub use driftless_journal::backup::Keyring;
 pub use driftless_teleport::filter::classes::Class;
 pub use driftless_teleport::filter::rules::Rules;
 pub use objects::ObjectPipeline;
-pub use pipeline::{Enabled, Journal, Lanes, Pipeline, Snapshot};
+pub use pipeline::{AnyPipeline, Enabled, Journal, Lanes, Pipeline, Snapshot};
+pub use side::Destination;
 pub use standby::StandbyConfig;
 
 use crate::registry::Registry;
@@ -36,8 +42,9 @@ use crate::registry::Registry;
 pub struct Config {
     /// The pipelines that copy rows. A pipeline that reads a topic has one entry for each partition.
     pub pipelines: Vec<Pipeline>,
-    /// The pipelines that copy objects. This list and `pipelines` are never both empty, and no name occurs twice in
-    /// them.
+    /// The pipelines that have a backup, and no destination.
+    pub backup_pipelines: Vec<AnyPipeline>,
+    /// The pipelines that copy objects. No name occurs twice in the three lists.
     pub object_pipelines: Vec<ObjectPipeline>,
     /// The directory for journals and local state.
     pub state_dir: PathBuf,
@@ -65,6 +72,7 @@ impl Config {
     pub fn new(pipelines: impl IntoIterator<Item = Pipeline>) -> Self {
         Self {
             pipelines: pipelines.into_iter().flat_map(pipeline::sliced).collect(),
+            backup_pipelines: Vec::new(),
             object_pipelines: Vec::new(),
             state_dir: "driftless-state".into(),
             memory: 256 << 20,
@@ -80,16 +88,48 @@ impl Config {
 
     /// Fails if the pipelines contradict themselves or each other. Notes which of them share a source.
     pub(crate) fn check(&mut self) -> Result<()> {
-        self.pipelines.iter().try_for_each(|one| one.check().map_err(|mistake| mistake.of(one)))?;
+        self.sources().try_for_each(|one| one.check().map_err(|mistake| mistake.of(&one)))?;
         let all = [&self.pipelines[..], &self.unselected].concat();
-        pipeline::check_journals(&all)?;
-        pipeline::fill_shares(&mut self.pipelines, &all);
+        sharing::check_journals(&all)?;
+        sharing::fill_shares(&mut self.pipelines, &all);
         let names = self.names();
         if let Some(name) = names.iter().enumerate().find_map(|(i, name)| names[..i].contains(name).then_some(name)) {
             let name = Slice::pipeline(name);
             return Err(Error::config(format!("two pipelines are called `{name}`; give each a `name` of its own")));
         }
-        pipeline::check_readers(&self.pipelines)
+        sharing::check_backups(&self.sources().collect::<Vec<_>>())?;
+        sharing::check_readers(&self.pipelines)
+    }
+
+    /// Returns the pipelines that read rows: first those with a destination.
+    pub(crate) fn sources(&self) -> impl Iterator<Item = AnyPipeline> {
+        self.pipelines.iter().map(Pipeline::to_any).chain(self.backup_pipelines.iter().cloned())
+    }
+
+    /// Lets the pipelines read their history from their backups, with the identities in `keys`.
+    ///
+    /// # Errors
+    /// Config, if no pipeline has a backup.
+    pub fn read_backups_with(&mut self, keys: &Keyring) -> Result<()> {
+        if self.sources().all(|one| one.backup.is_none()) {
+            return Err(Error::config("cannot use `--identity`: no chosen pipeline has a `backup`"));
+        }
+        let alone = self.backup_pipelines.iter_mut().map(|one| &mut one.backup);
+        let all = self.pipelines.iter_mut().map(|one| &mut one.backup).chain(alone);
+        all.flatten().for_each(|backup| backup.keys = keys.clone());
+        Ok(())
+    }
+
+    /// Leaves out the pipelines that have only a backup, for a command that needs a replica.
+    pub(crate) fn with_replicas(&self) -> Result<Self> {
+        let config = Self { backup_pipelines: Vec::new(), ..self.clone() };
+        match self.backup_pipelines.first().filter(|_| config.names().is_empty()) {
+            Some(alone) => Err(Error::config(format!(
+                "cannot use pipeline {}: it has no `dst`; use `driftless restore` or `driftless backup verify`",
+                alone.name
+            ))),
+            None => Ok(config),
+        }
     }
 
     /// Keeps only the pipelines with these names, or all if there are no names. The others still count as readers of a
@@ -108,13 +148,14 @@ impl Config {
         }
         let is_chosen = |one: &str| names.is_empty() || names.iter().any(|name| name == Slice::pipeline(one));
         self.unselected.extend(self.pipelines.extract_if(.., |one| !is_chosen(&one.name)));
+        self.backup_pipelines.retain(|one| is_chosen(&one.name));
         self.object_pipelines.retain(|one| is_chosen(&one.name));
         Ok(())
     }
 
     /// Leaves out the pipelines that fill a topic, because no cluster can run on one. The failover commands call it.
     pub(crate) fn without_captures(&self) -> Result<Self> {
-        let mut config = self.clone();
+        let mut config = self.with_replicas()?;
         config.unselected.extend(config.pipelines.extract_if(.., |one| one.dst.is_topic()));
         match (self.pipelines.first(), config.pipelines.is_empty()) {
             (Some(capture), true) => Err(Error::config(format!(
@@ -139,12 +180,14 @@ impl Config {
     /// Returns the names of all pipelines.
     pub fn names(&self) -> Vec<&str> {
         let objects = self.object_pipelines.iter().map(|pipeline| pipeline.name.as_str());
-        self.pipelines.iter().map(|pipeline| pipeline.name.as_str()).chain(objects).collect()
+        let backups = self.backup_pipelines.iter().map(|pipeline| pipeline.name.as_str());
+        self.pipelines.iter().map(|pipeline| pipeline.name.as_str()).chain(objects).chain(backups).collect()
     }
 
     /// Returns how many bytes of memory the changes of one pipeline may use.
     pub fn memory_of_one(&self) -> usize {
-        usize::try_from(self.memory / self.pipelines.len().max(1) as u64).unwrap_or(usize::MAX)
+        usize::try_from(self.memory / (self.pipelines.len() + self.backup_pipelines.len()).max(1) as u64)
+            .unwrap_or(usize::MAX)
     }
 }
 
@@ -185,14 +228,33 @@ pub fn parse_with(registry: &Registry, file: &str, text: &str, environment: &dyn
 
 /// Checks a configuration that driftless has generated. `what` names it in errors.
 pub(crate) fn check_generated(what: &str, text: &str) -> Result<()> {
-    let context = Context {
-        file: what,
-        is_generated: true,
-        environment: &Process,
-        notes: RefCell::default(),
-        timing: Timing::default(),
+    read(&Registry::default(), generated(what, Timing::default()), text).map(drop)
+}
+
+fn generated(file: &str, timing: Timing) -> Context<'_> {
+    Context { file, is_generated: true, environment: &Process, notes: RefCell::default(), timing }
+}
+
+/// Returns the configuration of a command that has no file.
+pub(crate) fn empty() -> Result<Config> {
+    Ok(Config { timing: timing::read(&Process)?, ..Config::new([]) })
+}
+
+/// Returns `pipeline` with the destination that the URI `to` names, or else with its own.
+pub(crate) fn aimed(pipeline: AnyPipeline, to: Option<&str>, timing: Timing) -> Result<Pipeline> {
+    let dst = match (to, pipeline.dst.clone()) {
+        (None, None) => return Err(Error::config("cannot find a destination; add one, such as `--to sqlite:///DIR`")),
+        (None, Some(own)) => own,
+        (Some(uri), _) => {
+            let text = driftless_teleport::init::side_of(uri, pipeline.src.dataset())
+                .map_err(|error| error.during("read `--to`"))?;
+            let (context, tree) = (generated("the destination of `--to`", timing), tree::parse("`--to`", &text)?);
+            side::read(&Section::new(&context, "", &tree)?, Side::Sink, &Registry::default())?
+        }
     };
-    read(&Registry::default(), context, text).map(drop)
+    let aimed = pipeline.with_dst(dst);
+    aimed.check().map_err(|mistake| mistake.of(&aimed.to_any()))?;
+    Ok(aimed)
 }
 
 fn read(registry: &Registry, context: Context<'_>, text: &str) -> Result<Config> {
@@ -210,11 +272,13 @@ fn read(registry: &Registry, context: Context<'_>, text: &str) -> Result<Config>
     let (usual, mut object_pipelines) = (Config::new(collector.pipelines), collector.object_pipelines);
     objects::check_announced_by(file, &object_pipelines, &usual.pipelines)?;
     let memory = collector.memory.unwrap_or(usual.memory);
-    let share = MAX_OBJECT_MEMORY.min(memory / (usual.pipelines.len() + object_pipelines.len()) as u64);
+    let share = MAX_OBJECT_MEMORY
+        .min(memory / (usual.pipelines.len() + collector.backup_pipelines.len() + object_pipelines.len()) as u64);
     object_pipelines.iter_mut().for_each(|pipeline| pipeline.memory = share);
     let mut config = Config {
         memory: memory - share * object_pipelines.len() as u64,
         object_pipelines,
+        backup_pipelines: collector.backup_pipelines,
         state_dir: collector.state_dir.unwrap_or(usual.state_dir),
         is_listen_chosen: collector.listen.is_some(),
         listen: collector.listen.unwrap_or(usual.listen),
@@ -234,7 +298,7 @@ fn read_pipeline_list(top: &Section<'_>, list: &tree::Node, collector: &mut Coll
     if nodes.is_empty() {
         return Err(top.wrong("pipelines", "is empty; each pipeline has at least `src` and `dst`"));
     }
-    if let Some(key) = ["name", "src", "dst"].into_iter().find(|key| top.has(key)) {
+    if let Some(key) = ["name", "src", "dst", "backup"].into_iter().find(|key| top.has(key)) {
         return Err(top.wrong(key, "cannot be set beside `pipelines`; move it into a pipeline of that list"));
     }
     for node in nodes {
@@ -252,6 +316,7 @@ fn read_pipeline_list(top: &Section<'_>, list: &tree::Node, collector: &mut Coll
 struct Collector {
     registry: Registry,
     pipelines: Vec<Pipeline>,
+    backup_pipelines: Vec<AnyPipeline>,
     object_pipelines: Vec<ObjectPipeline>,
     state_dir: Option<PathBuf>,
     memory: Option<u64>,
@@ -262,7 +327,13 @@ impl Collector {
     fn add(&mut self, section: &Section<'_>) -> Result<()> {
         match objects::has_object_side(section)? {
             true => self.object_pipelines.push(objects::read(section)?),
-            false => self.pipelines.push(pipeline::read(section, &self.registry)?),
+            false => {
+                let pipeline = pipeline::read(section, &self.registry)?;
+                match pipeline.dst.clone() {
+                    Some(dst) => self.pipelines.push(pipeline.with_dst(dst)),
+                    None => self.backup_pipelines.push(pipeline),
+                }
+            }
         }
         Ok(())
     }

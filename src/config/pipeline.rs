@@ -1,5 +1,4 @@
-//! Reads the keys of a pipeline. Checks that its two sides fit together, and that the pipelines of a file do not
-//! contradict each other.
+//! Reads the keys of a pipeline. Checks that its two sides fit together.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,18 +10,22 @@ use driftless_core::yaml::{Secret, Section};
 use driftless_engine::brake::Threshold;
 use driftless_teleport::filter::rules::Rules;
 
+use crate::config::backup::{self, Backup};
+use crate::config::side::Destination;
 use crate::config::{rules, side};
 use crate::registry::Registry;
 
 /// The configuration of a pipeline: one source, one sink, one stream name.
 #[derive(Clone, Debug)]
-pub struct Pipeline {
+pub struct Pipeline<D = Arc<dyn Settings>> {
     /// Pipeline name. The sink stores the stream's checkpoints under this name.
     pub name: String,
     /// The source.
     pub src: Arc<dyn Settings>,
     /// The destination.
-    pub dst: Arc<dyn Settings>,
+    pub dst: D,
+    /// Where the journal is shipped.
+    pub backup: Option<Backup>,
 
     /// Names of all pipelines in the file with this source, including this one, in the order of the file.
     pub(crate) shares: Vec<String>,
@@ -56,6 +59,9 @@ pub struct Pipeline {
     /// The filter's rules. In the Teleport layout, `.locks/` is always left out, too.
     pub rules: Rules,
 }
+
+/// A pipeline that may have no destination, but only a backup.
+pub type AnyPipeline = Pipeline<Option<Arc<dyn Settings>>>;
 
 /// Settings of the journal, a log on the local disk between source and sink.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,12 +116,15 @@ const MAX_NAME: usize = 50;
 const MAX_PARALLEL: i64 = 1024;
 
 /// Reads the keys of a pipeline. The caller reads the process-wide keys, and refuses unknown keys.
-pub(super) fn read(section: &Section<'_>, registry: &Registry) -> Result<Pipeline> {
-    let (src, dst) = (side::read(section, Side::Source, registry)?, side::read(section, Side::Sink, registry)?);
-    let name = read_name(section, || default_name(&*src, &*dst))?;
-    check_sides(&*src, &*dst).map_err(|mistake| mistake.at(section))?;
-    let usual = Pipeline::new(&name, src, dst);
+pub(super) fn read(section: &Section<'_>, registry: &Registry) -> Result<AnyPipeline> {
+    let (src, backup) = (side::read(section, Side::Source, registry)?, backup::read(section)?);
+    let has_dst = backup.is_none() || section.own("dst").is_some();
+    let dst = has_dst.then(|| side::read(section, Side::Sink, registry)).transpose()?;
+    let name = read_name(section, || default_name(&*src, dst.as_deref()))?;
+    dst.iter().try_for_each(|dst| check_sides(&*src, &**dst)).map_err(|mistake| mistake.at(section))?;
+    let usual = Pipeline::with_defaults(&name, src, dst);
     let mut pipeline = Pipeline {
+        backup,
         reader: section.text("reader")?.unwrap_or(name),
         lanes: lanes(section)?,
         journal: journal(section, usual.journal)?,
@@ -155,7 +164,7 @@ impl Mistake {
         }
     }
 
-    pub(super) fn of(self, pipeline: &Pipeline) -> Error {
+    pub(super) fn of(self, pipeline: &AnyPipeline) -> Error {
         let what = match self {
             Self::Key(key, what) => format!("`{key}` {what}"),
             Self::Sides(_, what) => what,
@@ -210,17 +219,63 @@ pub(super) fn read_parallel(section: &Section<'_>, default: usize) -> Result<usi
     Ok(parallel.map_or(default, |parallel| usize::try_from(parallel).unwrap_or(1).max(1)))
 }
 
-fn default_name(src: &dyn Settings, dst: &dyn Settings) -> String {
+fn default_name(src: &dyn Settings, dst: Option<&dyn Settings>) -> String {
     let audit = if src.is_audit() { "audit-" } else { "" };
-    format!("{audit}{}-to-{}", src.backend(), dst.backend())
+    format!("{audit}{}-to-{}", src.backend(), dst.map_or("backup", |dst| dst.backend().0))
 }
 
 impl Pipeline {
     /// Returns a pipeline from `src` to `dst`, with the defaults of a configuration file.
     pub fn new(name: &str, src: Arc<dyn Settings>, dst: Arc<dyn Settings>) -> Self {
+        Self::with_defaults(name, src, dst)
+    }
+
+    /// Returns the configured retention of audit events in the replica. By default, it is the source's.
+    pub(crate) fn retention(&self) -> Option<Retention> {
+        self.dst.audit_retention().or(self.src.audit_retention())
+    }
+
+    /// Returns whether the pipeline's source or destination is a topic.
+    pub fn has_topic(&self) -> bool {
+        self.src.is_topic() || self.dst.is_topic()
+    }
+
+    pub(crate) fn to_any(&self) -> AnyPipeline {
+        self.clone().with_dst(Some(Arc::clone(&self.dst)))
+    }
+}
+
+impl<D: Destination> Pipeline<D> {
+    /// Returns the same pipeline with another destination.
+    pub(crate) fn with_dst<E>(self, dst: E) -> Pipeline<E> {
+        Pipeline {
+            dst,
+            name: self.name,
+            src: self.src,
+            backup: self.backup,
+            shares: self.shares,
+            is_reversed: self.is_reversed,
+            reader: self.reader,
+            parallel: self.parallel,
+            force: self.force,
+            prune: self.prune,
+            snapshot: self.snapshot,
+            journal: self.journal,
+            brake: self.brake,
+            verify_every: self.verify_every,
+            max_retained: self.max_retained,
+            manage: self.manage,
+            lanes: self.lanes,
+            lag_budget: self.lag_budget,
+            rules: self.rules,
+        }
+    }
+
+    /// Like [`Pipeline::new`], also for a pipeline without a destination.
+    pub fn with_defaults(name: &str, src: Arc<dyn Settings>, dst: D) -> Self {
         // By default take no snapshots of a raw table: it may have any size, and its owner pays for each complete read.
         let is_expensive = src.traits().is_billed && src.layout() == Layout::Raw;
-        let is_standby = src.layout() == Layout::Cluster && !dst.is_topic();
+        let is_standby = src.layout() == Layout::Cluster && !dst.settings().is_some_and(Settings::is_topic);
         let journal = Journal {
             enabled: Enabled::Auto,
             max_bytes: 50 << 30,
@@ -233,8 +288,10 @@ impl Pipeline {
             name: name.to_owned(),
             brake: is_standby.then(Threshold::default),
             verify_every: is_standby.then_some(Duration::from_secs(3600)),
+            lag_budget: Duration::from_secs(if dst.settings().is_some() { 5 } else { 60 }),
             src,
             dst,
+            backup: None,
             shares: Vec::new(),
             is_reversed: false,
             reader: name.to_owned(),
@@ -246,7 +303,6 @@ impl Pipeline {
             max_retained: 20 << 30,
             manage: Manage { slot: true, publication: true, stream: false },
             lanes: Lanes::Auto,
-            lag_budget: Duration::from_secs(5),
             rules: Rules::default(),
         }
     }
@@ -256,11 +312,12 @@ impl Pipeline {
         for (key, name) in [("name", &self.name), ("reader", &self.reader)] {
             check_name(key, if self.src.slice().is_some() { Slice::pipeline(name) } else { name })?;
         }
-        check_sides(&*self.src, &*self.dst)?;
+        self.dst.settings().into_iter().try_for_each(|dst| check_sides(&*self.src, dst))?;
+        let (fills_topic, has_backup) = (self.dst.settings().is_some_and(Settings::is_topic), self.backup.is_some());
         match (self.lanes, one_lane(&*self.src, &self.journal)) {
             (Lanes::Fixed(0 | 65..), _) => wrong("lanes", "must be from 1 to 64"),
             (Lanes::Fixed(2..), Some(why)) => wrong("lanes", why),
-            (Lanes::Fixed(2..), None) if self.dst.is_topic() => {
+            (Lanes::Fixed(2..), None) if fills_topic => {
                 wrong("lanes", "must be 1 for a topic, because one producer fills all its partitions")
             }
             _ if self.src.is_topic() && !self.rules.rename.is_empty() => {
@@ -269,11 +326,15 @@ impl Pipeline {
             _ if self.src.layout() == Layout::Raw && !self.rules.is_empty() => {
                 wrong("rules", "work only in Teleport's layout")
             }
-            _ if self.brake.is_some() && self.dst.is_topic() => {
+            _ if self.brake.is_some() && fills_topic => {
                 wrong("brake", "belongs to the pipeline that applies the topic")
             }
             _ if self.brake.is_some() && self.is_audit() => {
                 wrong("brake", "does not work for audit events, of which the replica may keep more than the source")
+            }
+            _ if has_backup && self.src.is_topic() => wrong("backup", "belongs to the pipeline that fills the topic"),
+            _ if has_backup && (!self.is_journaled() || self.journal.snapshot_every.is_none()) => {
+                wrong("backup", "needs the journal; set `enabled: true` and `snapshot_every: 24h` in `journal`")
             }
             _ if self.parallel == 0 => wrong("parallel", "must be at least 1"),
             _ => Ok(()),
@@ -283,11 +344,6 @@ impl Pipeline {
     /// Whether the pipeline copies Teleport's audit events (`layout: audit`). Both sides then have the raw layout.
     pub fn is_audit(&self) -> bool {
         self.src.is_audit()
-    }
-
-    /// Returns the configured retention of audit events in the replica. By default, it is the source's.
-    pub(crate) fn retention(&self) -> Option<Retention> {
-        self.dst.audit_retention().or(self.src.audit_retention())
     }
 
     /// Whether the pipeline reads its source through a journal.
@@ -303,7 +359,7 @@ impl Pipeline {
                 let is_shared = self.shares.len() > 1 || (self.reader != self.name && !self.src.is_topic());
                 // `promote --at` needs a cluster's history.
                 let is_cluster = self.src.layout() == Layout::Cluster && !self.src.is_topic();
-                self.src.traits().forgets || lanes || is_shared || is_cluster
+                self.src.traits().forgets || lanes || is_shared || is_cluster || self.backup.is_some()
             }
         }
     }
@@ -311,12 +367,7 @@ impl Pipeline {
     /// Returns whether the pipeline has the default name. Another configuration with the same `state_dir` may use that
     /// name, too.
     pub fn has_default_name(&self) -> bool {
-        Slice::pipeline(&self.name) == default_name(&*self.src, &*self.dst)
-    }
-
-    /// Returns whether the pipeline's source or destination is a topic.
-    pub fn has_topic(&self) -> bool {
-        self.src.is_topic() || self.dst.is_topic()
+        Slice::pipeline(&self.name) == default_name(&*self.src, self.dst.settings())
     }
 }
 
@@ -405,51 +456,4 @@ fn lanes(section: &Section<'_>) -> Result<Lanes> {
     let lanes = section.number("lanes", 1, 64);
     let lanes = lanes.map_err(|_| section.wrong("lanes", "must be `auto` or a whole number from 1 to 64"))?;
     Ok(lanes.and_then(|n| u16::try_from(n).ok()).map_or(Lanes::Auto, Lanes::Fixed))
-}
-
-/// Sets `shares` in each pipeline: the names of all pipelines with the same source.
-pub(super) fn fill_shares(pipelines: &mut [Pipeline], all: &[Pipeline]) {
-    for pipeline in pipelines {
-        pipeline.shares =
-            all.iter().filter(|other| other.src.equals(&*pipeline.src)).map(|other| other.name.clone()).collect();
-    }
-}
-
-/// Fails if two pipelines with the same source have different `journal` settings.
-pub(super) fn check_journals(pipelines: &[Pipeline]) -> Result<()> {
-    for (i, later) in pipelines.iter().enumerate() {
-        let conflicts = |earlier: &&Pipeline| earlier.src.equals(&*later.src) && earlier.journal != later.journal;
-        if let Some(earlier) = pipelines[..i].iter().find(conflicts) {
-            return Err(Error::config(format!(
-                "pipelines `{}` and `{}` read the same source and share its journal, but their \
-                 `journal` settings differ; set `journal` once at the top of the file, or make both equal",
-                earlier.name, later.name
-            )));
-        }
-    }
-    Ok(())
-}
-
-/// Fails unless exactly those pipelines have the same reader that share a source through a journal.
-pub(super) fn check_readers(pipelines: &[Pipeline]) -> Result<()> {
-    for (i, later) in pipelines.iter().enumerate() {
-        for earlier in &pipelines[..i] {
-            let (first, second) = (&earlier.name, &later.name);
-            let must_share = later.is_journaled() && later.shares.contains(first);
-            let meet = earlier.reader == later.reader || earlier.reader == *second || later.reader == *first;
-            let what = if must_share && earlier.reader != later.reader {
-                format!(
-                    "read the same source, so they share its slot and its journal; name these with one `reader` in \
-                     both: `reader: {}` if `{first}` has run before, or else `reader: {}`",
-                    earlier.reader, later.reader
-                )
-            } else if !must_share && meet {
-                "use one name for their readers, but share no source and journal; change `reader`".to_owned()
-            } else {
-                continue;
-            };
-            return Err(Error::config(format!("pipelines `{first}` and `{second}` {what}")));
-        }
-    }
-    Ok(())
 }

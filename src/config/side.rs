@@ -12,6 +12,24 @@ use driftless_teleport::init::{ACTIVE_ACTIVE, NEW_TABLE};
 
 use crate::registry::{HAS_ALL_BACKENDS, Registry};
 
+/// The type of a pipeline's `dst`: settings, or settings that may be absent.
+pub trait Destination {
+    /// Returns the settings of the destination, if there is one.
+    fn settings(&self) -> Option<&dyn Settings>;
+}
+
+impl Destination for Arc<dyn Settings> {
+    fn settings(&self) -> Option<&dyn Settings> {
+        Some(&**self)
+    }
+}
+
+impl Destination for Option<Arc<dyn Settings>> {
+    fn settings(&self) -> Option<&dyn Settings> {
+        self.as_deref()
+    }
+}
+
 /// Reads one side of a pipeline.
 pub(super) fn read(pipeline: &Section<'_>, side: Side, registry: &Registry) -> Result<Arc<dyn Settings>> {
     let (name, what) = match side {

@@ -9,13 +9,13 @@ use driftless_core::model::{Finding, Level, Owner, PipelineRecord, Slice};
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::preflight::{self, refusals};
 
-use crate::config::{Config, ObjectPipeline, Pipeline, Snapshot};
+use crate::config::{AnyPipeline, Config, Destination, ObjectPipeline, Pipeline, Snapshot};
 use crate::ops::cost::cost;
 use crate::ops::objects::{self, ObjectRoute};
 use crate::ops::outcome::{CheckResult, Policy};
 use crate::ops::route::Route;
 use crate::ops::status::inspect;
-use crate::ops::{hold, owner, pair, shared, standby, work};
+use crate::ops::{backup, hold, owner, pair, shared, standby, work};
 
 /// Returns the findings about a pipeline that copies objects.
 pub(crate) async fn check_objects(config: &Config, pipeline: &ObjectPipeline) -> Vec<CheckResult> {
@@ -40,8 +40,17 @@ pub(crate) async fn check_pipeline(config: &Config, pipeline: &Pipeline) -> Vec<
         }
         Err(error) => findings.report_open_errors(&error, config, pipeline),
     }
-    findings.add_all("journal", shared::findings(config, pipeline));
-    findings.list
+    findings.with_history(config, pipeline).await
+}
+
+/// Returns the findings about a pipeline without a destination.
+pub(crate) async fn check_backup(config: &Config, pipeline: &AnyPipeline) -> Vec<CheckResult> {
+    let mut findings = Findings { name: pipeline.name.clone(), list: Vec::new(), failed: Vec::new() };
+    match config.open_source(pipeline) {
+        Ok(source) => findings.check_source(&source).await,
+        Err(error) => findings.error("src", &error),
+    }
+    findings.with_history(config, pipeline).await
 }
 
 /// Merges the findings of all slices of one pipeline. Shows a repeated finding once, under the pipeline's name.
@@ -70,6 +79,14 @@ pub(crate) fn policies(configs: &[&Config]) -> Result<Vec<Policy>> {
             let servers = route.sink.server_policy.clone().filter(|_| route.is_cluster() || pipeline.is_audit());
             all.push([route.source.policy, route.sink.policy, servers]);
         }
+        for pipeline in &config.backup_pipelines {
+            all.push([config.open_source(pipeline)?.policy, None, None]);
+        }
+        #[cfg(feature = "buckets")]
+        for backup in config.sources().filter_map(|pipeline| pipeline.backup) {
+            use driftless_objects::bucket::iam;
+            all.push([None, iam::policy(&backup.location, iam::User::Shipper), None]);
+        }
         #[cfg(feature = "buckets")]
         all.extend(config.object_pipelines.iter().map(objects::check::policies));
         all.push([None, None, config.standby.servers.key_policy()]);
@@ -97,6 +114,15 @@ struct Findings {
 }
 
 impl Findings {
+    /// Checks the journal and the backup, and returns all findings.
+    async fn with_history(mut self, config: &Config, pipeline: &Pipeline<impl Destination>) -> Vec<CheckResult> {
+        self.add_all("journal", shared::findings(config, pipeline));
+        if let Some(backup) = &pipeline.backup {
+            self.add_all("backup", Box::pin(backup::findings(backup)).await);
+        }
+        self.list
+    }
+
     fn add(&mut self, side: &str, severity: Level, what: impl Into<String>, advice: &str) {
         let (name, side, what, advice) = (self.name.clone(), side.to_owned(), what.into(), advice.to_owned());
         // A check of the destination may also ask the source, and find the same error again.
@@ -128,10 +154,7 @@ impl Findings {
         if let Err(error) = owner::may_acquire(&route.local) {
             self.error("", &error);
         }
-        self.check_side("src", &*route.source.inspector).await;
-        if self.has_no_errors("src") {
-            self.check_source(&route.source).await;
-        }
+        self.check_source(&route.source).await;
         self.check_side("dst", &*route.sink.inspector).await;
         if !self.has_no_errors("dst") {
             return;
@@ -249,6 +272,10 @@ impl Findings {
 
     /// Checks that the source can report its head and its tables.
     async fn check_source(&mut self, source: &SourceEndpoint) {
+        self.check_side("src", &*source.inspector).await;
+        if !self.has_no_errors("src") {
+            return;
+        }
         if let Err(error) = source.source.head().await {
             return self.error("src", &error);
         }

@@ -77,11 +77,12 @@ pub(super) fn reversed(config: &Config, pipeline: &Pipeline) -> Result<Pipeline>
     let (origin, name) = (origin(config, pipeline)?, back_name(Slice::pipeline(&pipeline.name)));
     [origin, pipeline].into_iter().try_for_each(refuse_one_way)?;
     let src = pipeline.dst.as_source(&*origin.src).unwrap_or_else(|| Arc::clone(&pipeline.dst));
-    let Pipeline { parallel, journal, max_retained, manage, lag_budget, .. } = origin.clone();
+    let Pipeline { backup, parallel, journal, max_retained, manage, lag_budget, .. } = origin.clone();
     Ok(Pipeline {
         shares: vec![name.clone()],
         is_reversed: true,
         snapshot: Snapshot::Diff,
+        backup,
         parallel,
         journal,
         max_retained,
@@ -216,7 +217,7 @@ async fn ask(config: &Config, pipeline: &Pipeline, known: Option<bool>, is_thoro
     }
 }
 
-async fn control_record(side: &SinkEndpoint, limit: Duration) -> Result<ControlRecord> {
+pub(super) async fn control_record(side: &SinkEndpoint, limit: Duration) -> Result<ControlRecord> {
     let Some(control) = &side.control else { return Ok(ControlRecord::default()) };
     tokio::time::timeout(limit, ControlRecord::read(&**control))
         .await

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Finding, Level};
 
-use crate::config::{Config, Pipeline};
+use crate::config::{AnyPipeline, Config};
 use crate::ops::control::{self, Request};
 use crate::ops::local::Local;
 use crate::ops::outcome::Dropped;
@@ -20,16 +20,17 @@ use crate::ops::unchosen_readers;
 /// Config, in four cases: a pipeline has no slot, a process of this machine runs the pipeline, another pipeline uses
 /// the same slot, or there are several slots and `named` is false.
 pub(crate) async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Dropped>> {
-    let slots: BTreeSet<&str> = config.pipelines.iter().map(|pipeline| pipeline.reader.as_str()).collect();
+    let pipelines: Vec<_> = config.sources().collect();
+    let slots: BTreeSet<&str> = pipelines.iter().map(|pipeline| pipeline.reader.as_str()).collect();
     if slots.len() > 1 && !named {
-        let names: Vec<_> = config.pipelines.iter().map(|pipeline| pipeline.name.as_str()).collect();
+        let names: Vec<_> = pipelines.iter().map(|pipeline| pipeline.name.as_str()).collect();
         return Err(Error::config(format!(
             "cannot drop a slot: the configuration has several pipelines: {}; choose one with `-p`",
             names.join(", ")
         )));
     }
     let mut done = Vec::new();
-    for pipeline in &config.pipelines {
+    for pipeline in &pipelines {
         refuse_shared(config, pipeline)?;
         let name = &pipeline.name;
         let local = Local::new(&config.state_dir, name);
@@ -39,7 +40,7 @@ pub(crate) async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Droppe
         }
     }
     for slot in slots {
-        let Some(pipeline) = config.pipelines.iter().find(|pipeline| pipeline.reader.as_str() == slot) else {
+        let Some(pipeline) = pipelines.iter().find(|pipeline| pipeline.reader.as_str() == slot) else {
             continue;
         };
         // Open the source only: a destination that no longer exists is a good reason to drop a slot.
@@ -53,7 +54,7 @@ pub(crate) async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Droppe
 }
 
 /// Fails if other pipelines still use the slot. Pipelines with the same source share its slot.
-fn refuse_shared(config: &Config, pipeline: &Pipeline) -> Result<()> {
+fn refuse_shared(config: &Config, pipeline: &AnyPipeline) -> Result<()> {
     let others = unchosen_readers(config, pipeline);
     if others.is_empty() {
         return Ok(());

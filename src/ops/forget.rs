@@ -23,7 +23,7 @@ struct LocalFolder<'c> {
     local: Local,
     /// The pipelines that stay, and still need the slot and the journal of this name.
     others: Vec<String>,
-    /// The lock of a journal that is removed. It keeps `capture` from writing.
+    /// The lock of a journal that is removed. It keeps `run` from writing.
     _journal: Option<File>,
 }
 
@@ -52,7 +52,8 @@ pub(crate) async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
         }
         routes.push((owner::acquire_or_fail(&route.local, &format!("forget {}", pipeline.name))?, route));
     }
-    for name in config.object_pipelines.iter().map(|pipeline| &pipeline.name) {
+    let alone = config.backup_pipelines.iter().map(|pipeline| &pipeline.name);
+    for name in config.object_pipelines.iter().map(|pipeline| &pipeline.name).chain(alone) {
         owned.push(owner::acquire(&Local::new(&config.state_dir, name))?.ok_or_else(|| runs(name))?);
     }
     let readers = config.pipelines.iter().map(|pipeline| (&*pipeline.reader, &*pipeline.name));
@@ -81,6 +82,13 @@ pub(crate) async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
             slot,
         ];
         done.extend(notes.into_iter().flatten().map(|what| (pipeline.name.clone(), what)));
+    }
+    for pipeline in
+        config.backup_pipelines.iter().filter(|one| folders.get(&*one.reader).is_some_and(|own| own.others.is_empty()))
+    {
+        if let Some(slot) = config.open_source(pipeline)?.slot {
+            done.extend(slot.remove().await?.into_iter().map(|found| (pipeline.name.clone(), found.what)));
+        }
     }
     for (name, LocalFolder { pipeline, local, others, .. }) in &folders {
         let journal = local.file(shared::FOLDER);

@@ -5,6 +5,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use driftless_core::error::{Error, Result};
+use driftless_objects::layout::Layout;
+use driftless_objects::settings::Settings;
 use driftless_teleport::init::{Request, Written, configuration};
 
 use crate::config;
@@ -23,6 +25,15 @@ pub(crate) fn init(request: &Request<'_>, may_enable_streams: impl FnOnce() -> R
         }
     }
     Ok(written)
+}
+
+/// Returns the permissions of a backup's writer, and the commands that lock its bucket; `None` for a folder.
+pub(crate) fn protection(uri: &str) -> Option<(String, [String; 2])> {
+    let _location = Settings::parse(uri, Layout::Backup).ok()?;
+    cfg_select! {
+        feature = "buckets" => { driftless_objects::bucket::iam::protection(&_location) }
+        _ => { None }
+    }
 }
 
 /// Creates the file with mode 0600. Fails if the file exists.

@@ -5,12 +5,12 @@ use driftless_core::telemetry::waits::of_pipeline;
 use driftless_engine::status::StatusHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, ObjectPipeline, Pipeline};
+use crate::config::{AnyPipeline, Config, ObjectPipeline, Pipeline};
 use crate::ops::local::Local;
 use crate::ops::objects::{ObjectRoute, once};
 use crate::ops::outcome::{CheckResult, Copied, Verified};
 use crate::ops::view::View;
-use crate::ops::{check, copy, status, verify, watch};
+use crate::ops::{backup, check, copy, status, verify, watch};
 
 /// How to compare both sides.
 #[derive(Clone, Copy, Debug, Default)]
@@ -34,6 +34,8 @@ pub struct Job<'c> {
 pub(super) enum Kind<'c> {
     Rows(&'c Pipeline),
     Objects(&'c ObjectPipeline),
+    /// A pipeline without a destination.
+    Backup(&'c AnyPipeline),
 }
 
 impl<'c> Kind<'c> {
@@ -41,6 +43,7 @@ impl<'c> Kind<'c> {
         match self {
             Self::Rows(pipeline) => &pipeline.name,
             Self::Objects(pipeline) => &pipeline.name,
+            Self::Backup(pipeline) => &pipeline.name,
         }
     }
 }
@@ -48,6 +51,7 @@ impl<'c> Kind<'c> {
 impl<'c> Job<'c> {
     pub(crate) fn all(config: &'c Config) -> Vec<Self> {
         let kinds = config.pipelines.iter().map(Kind::Rows).chain(config.object_pipelines.iter().map(Kind::Objects));
+        let kinds = kinds.chain(config.backup_pipelines.iter().map(Kind::Backup));
         kinds.map(|kind| Self { config, kind, status: StatusHandle::new(kind.name()) }).collect()
     }
 
@@ -60,6 +64,7 @@ impl<'c> Job<'c> {
     pub async fn check(&self) -> Vec<CheckResult> {
         match self.kind {
             Kind::Rows(pipeline) => Box::pin(check::check_pipeline(self.config, pipeline)).await,
+            Kind::Backup(pipeline) => Box::pin(check::check_backup(self.config, pipeline)).await,
             Kind::Objects(pipeline) => check::check_objects(self.config, pipeline).await,
         }
     }
@@ -70,6 +75,7 @@ impl<'c> Job<'c> {
     /// The error that ended the copy. Transient, if `stop` was cancelled first; the next call continues the copy.
     pub async fn copy(&self, stop: &CancellationToken) -> Result<Copied> {
         let copied = match self.kind {
+            Kind::Backup(_) => return Err(self.no_replica()),
             Kind::Rows(pipeline) => {
                 Box::pin(copy::copy(self.config, pipeline, self.status.clone(), stop.clone())).await?
             }
@@ -93,6 +99,7 @@ impl<'c> Job<'c> {
     pub async fn verify(&self, options: VerifyOptions) -> Result<Verified> {
         let VerifyOptions { repair, contents, samples } = options;
         let mut verified = match self.kind {
+            Kind::Backup(_) => return Err(self.no_replica()),
             Kind::Rows(pipeline) => {
                 of_pipeline(self.name().into(), Box::pin(verify::verify(self.config, pipeline, repair, samples)))
                     .await?
@@ -113,8 +120,13 @@ impl<'c> Job<'c> {
     pub async fn status(&self) -> Result<View> {
         match self.kind {
             Kind::Rows(pipeline) => Box::pin(status::of_pipeline(self.config, pipeline)).await,
+            Kind::Backup(pipeline) => backup::capture::status(self.config, &pipeline.name).await,
             Kind::Objects(pipeline) => once::status(&self.open(pipeline)?).await,
         }
+    }
+
+    fn no_replica(&self) -> Error {
+        Error::config(format!("cannot use pipeline {}: it has no `dst`", self.name()))
     }
 
     fn open(&self, pipeline: &ObjectPipeline) -> Result<ObjectRoute> {

@@ -80,6 +80,8 @@ pub(crate) enum Bound {
     Time(Micros),
     /// A partition and a position in it. The partition may be `None` if the journal has only one.
     Position(Option<PartitionId>, Position),
+    /// The end of the history.
+    End,
 }
 
 impl Bound {
@@ -89,6 +91,7 @@ impl Bound {
     /// Config, if the position names no partition, and the journal has several or none yet.
     pub(super) fn resolve(&self, disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Resolved> {
         Ok(match self {
+            Self::End => Resolved::End,
             Self::Time(time) => Resolved::Time(*time),
             Self::Position(Some(partition), position) => Resolved::Position(partition.clone(), position.clone()),
             Self::Position(None, position) => Resolved::Position(only_partition(disk, keys)?, position.clone()),
@@ -106,6 +109,7 @@ impl std::fmt::Display for Bound {
             },
             Self::Position(Some(partition), position) => write!(f, "{partition}{position}"),
             Self::Position(None, position) => write!(f, "{position}"),
+            Self::End => f.write_str("end"),
         }
     }
 }
@@ -114,6 +118,9 @@ impl std::str::FromStr for Bound {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
+        if text == "end" {
+            return Ok(Self::End);
+        }
         if let Some(time) = units::moment(text, jiff::Timestamp::now()) {
             return Ok(Self::Time(time.as_microsecond()));
         }
@@ -133,11 +140,11 @@ impl std::str::FromStr for Bound {
 /// # Errors
 /// Config, if no pipeline has a journal, or if a named pipeline has none.
 pub(crate) fn journals(config: &Config, named: bool) -> Result<Vec<Log>> {
-    let any = config.pipelines.iter().any(|pipeline| pipeline.is_journaled());
+    let any = config.sources().any(|pipeline| pipeline.is_journaled());
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
-    for pipeline in config.pipelines.iter().filter(|pipeline| named || !any || pipeline.is_journaled()) {
-        let log = Log::of(config, pipeline)?;
+    for pipeline in config.sources().filter(|pipeline| named || !any || pipeline.is_journaled()) {
+        let log = Log::of(config, &pipeline)?;
         if seen.insert(log.name.clone()) {
             found.push(log);
         }

@@ -1,6 +1,6 @@
 //! One command per file. Commands return values and print nothing; `cli` prints the values.
 
-pub(crate) mod capture;
+pub(crate) mod backup;
 pub(crate) mod check;
 mod clock;
 pub(crate) mod control;
@@ -51,10 +51,10 @@ mod work;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, Pipeline};
+use crate::config::{Config, Destination, Pipeline};
 
 /// Returns the pipelines that read the same journal as `pipeline`, but that the user has not chosen with `-p`.
-fn unchosen_readers<'p>(config: &Config, pipeline: &'p Pipeline) -> Vec<&'p str> {
+fn unchosen_readers<'p>(config: &Config, pipeline: &'p Pipeline<impl Destination>) -> Vec<&'p str> {
     let is_unchosen = |name: &&str| !config.pipelines.iter().any(|one| one.name == **name);
     let readers = if pipeline.is_journaled() { &pipeline.shares[..] } else { &[] };
     readers.iter().map(String::as_str).filter(is_unchosen).collect()

@@ -42,7 +42,11 @@ pub(crate) async fn restore(
         Some(covers) => (covers, false),
         None => (find(&work, at, request).await?, true),
     };
-    if !covers.later {
+    let is_proven = match at {
+        Bound::Time(time) => Some(*time) <= log.complete(),
+        at => matches!(at, Bound::End),
+    };
+    if !covers.later && !is_proven {
         tracing::warn!(
             %at,
             "the journal may end before the requested time, so the restored state may lack the last changes"
@@ -62,7 +66,8 @@ pub(crate) async fn restore(
         items: pages.items(),
         changes: found.changes,
         last: found.last,
-        place: positions(&covers.end),
+        // The positions of a download mean nothing outside it.
+        place: if log.download.is_none() { positions(&covers.end) } else { String::new() },
         later: covers.later,
     }))
 }

@@ -37,6 +37,7 @@ pub(crate) fn reverse(file: &Path, names: &[String]) -> Result<String> {
     // Both lists have the order of the file.
     let mut reversed = |keys: &[(Key, Node)]| match holds_objects(keys) {
         true => objects.next().filter(|one| is_chosen(&one.name)).map(|one| object_pipeline(keys, one, &is_chosen)),
+        false if get(keys, "dst").is_none() => None,
         false => rows.next().filter(|one| is_chosen(&one.name)).map(|one| pipeline(keys, one)),
     };
     if let Some(Node { value: Value::List(nodes), .. }) = get(top, "pipelines") {

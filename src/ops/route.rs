@@ -19,7 +19,7 @@ use driftless_teleport::filter::rules::Profile;
 use driftless_teleport::guard::{ClusterGuard, ClusterStore, Watched};
 use driftless_teleport::{audit, filter};
 
-use crate::config::{Config, Enabled, Lanes, Pipeline};
+use crate::config::{Config, Destination, Enabled, Lanes, Pipeline};
 use crate::ops::local::Local;
 use crate::ops::opposite;
 use crate::registry::{codec, converter, events};
@@ -358,7 +358,7 @@ impl Config {
     ///
     /// # Errors
     /// Config if the settings of `src` are wrong.
-    pub fn open_source(&self, pipeline: &Pipeline) -> Result<SourceEndpoint> {
+    pub fn open_source(&self, pipeline: &Pipeline<impl Destination>) -> Result<SourceEndpoint> {
         pipeline.src.open_source(&pipeline_options(self, pipeline, pipeline.reader.as_str()))
     }
 
@@ -374,14 +374,18 @@ impl Config {
 /// Opens the source of a pipeline as a destination, as the reversed pipeline would.
 fn open_as_sink(config: &Config, pipeline: &Pipeline) -> Result<SinkEndpoint> {
     let options = pipeline_options(config, pipeline, &pipeline.name);
-    pipeline.src.open_sink(&PipelineOptions { source: &*pipeline.dst, sink: &*pipeline.src, ..options })
+    pipeline.src.open_sink(&PipelineOptions { source: &*pipeline.dst, sink: Some(&*pipeline.src), ..options })
 }
 
-fn pipeline_options<'a>(config: &Config, pipeline: &'a Pipeline, name: &'a str) -> PipelineOptions<'a> {
+fn pipeline_options<'a>(
+    config: &Config,
+    pipeline: &'a Pipeline<impl Destination>,
+    name: &'a str,
+) -> PipelineOptions<'a> {
     PipelineOptions {
         name,
         source: &*pipeline.src,
-        sink: &*pipeline.dst,
+        sink: pipeline.dst.settings(),
         state_dir: config.state_dir.join(&pipeline.name),
         memory: config.memory_of_one(),
         parallel: pipeline.parallel,

@@ -22,6 +22,8 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
+use crate::ops::backup::capture;
+use crate::ops::backup::ship::Shipping;
 use crate::ops::control::{Request, Server};
 use crate::ops::group::Member;
 use crate::ops::job::{Job, Kind};
@@ -60,19 +62,23 @@ struct OpenJob {
     status: StatusHandle,
     lag_budget: Duration,
     sides: Sides,
+    backup: Option<Box<Shipping>>,
 }
 
 enum Sides {
     Rows(Box<Route>),
     /// With the audit pipeline that announces new recordings.
     Objects(Box<ObjectRoute>, Option<Announcer>),
+    /// The reader of a pipeline without a destination, and the names of its source and its backup.
+    Backup(Arc<Relay>, [String; 2]),
 }
 
 impl OpenJob {
     async fn run(self, config: &Config, stop: CancellationToken) -> Result<()> {
         let name = self.status.get().name;
-        let ended = of_pipeline(name.as_str().into(), async {
+        let work = Box::pin(of_pipeline(name.as_str().into(), async {
             match self.sides {
+                Sides::Backup(reader, _) => Box::pin(capture::run(config, &reader, &self.status, stop)).await,
                 Sides::Rows(route) => {
                     let watch = Box::pin(pins::watch(&route, self.status.clone()));
                     tokio::select! {
@@ -84,8 +90,11 @@ impl OpenJob {
                     Box::pin(objects::run::run(&route, announcer, stop)).await.map_err(|error| error.about(&name))
                 }
             }
-        })
-        .await;
+        }));
+        let ended = match self.backup {
+            Some(backup) => backup.during(config.timing, work).await,
+            None => work.await,
+        };
         report_end(&Local::new(&config.state_dir, &name), &self.status, &ended);
         ended
     }
@@ -100,20 +109,30 @@ impl Pipelines {
     pub(crate) fn open(config: &Arc<Config>, lost: &[&str]) -> Result<Self> {
         let mut all = Self { config: Arc::clone(config), jobs: Vec::new(), readers: BTreeMap::new() };
         for Job { kind, status, .. } in Job::all(config) {
-            let (sides, lag_budget) = match kind {
+            let (sides, lag_budget, backup) = match kind {
                 Kind::Rows(pipeline) => {
                     let is_lost = lost.contains(&&*pipeline.name);
                     let route = Route::open_through(config, pipeline, is_lost, &mut |source| {
                         all.through_reader(pipeline, source)
                     })?;
-                    (Sides::Rows(route.into()), pipeline.lag_budget)
+                    let backup = Shipping::open(&pipeline.to_any(), all.readers.get(&pipeline.reader), &status)?;
+                    (Sides::Rows(route.into()), pipeline.lag_budget, backup)
+                }
+                Kind::Backup(pipeline) => {
+                    let source = config.open_source(pipeline)?;
+                    let reader =
+                        reader(config, pipeline, &pipeline.reader, Ack::Journal, (source.source, source.followed))?;
+                    let backup = Shipping::open(pipeline, Some(&reader), &status)?;
+                    let to = pipeline.backup.iter().map(|backup| backup.location.to_string()).collect();
+                    (Sides::Backup(reader, [source.place, to]), pipeline.lag_budget, backup)
                 }
                 Kind::Objects(pipeline) => (
                     Sides::Objects(ObjectRoute::open_with(config, pipeline, status.clone())?.into(), None),
                     pipeline.lag_budget,
+                    None,
                 ),
             };
-            all.jobs.push(OpenJob { status, lag_budget, sides });
+            all.jobs.push(OpenJob { status, lag_budget, sides, backup });
         }
         config.names().into_iter().enumerate().for_each(|(index, name)| all.connect_announcer(index, name));
         Ok(all)
@@ -152,6 +171,7 @@ impl Pipelines {
         match &mut self.jobs[index].sides {
             Sides::Rows(route) => route.announce_to(announce),
             Sides::Objects(route, _) => route.announce = announce,
+            Sides::Backup(..) => {}
         }
     }
 
@@ -165,6 +185,7 @@ impl Pipelines {
         let sides = |job: &OpenJob| match &job.sides {
             Sides::Rows(route) => [route.source.place.clone(), route.sink.place.clone()],
             Sides::Objects(route, _) => route.sides(),
+            Sides::Backup(_, sides) => sides.clone(),
         };
         self.jobs.iter().map(sides).collect()
     }
@@ -173,7 +194,9 @@ impl Pipelines {
     ///
     /// # Errors
     /// The error of `work`, or of the first pipeline that fails.
-    pub(crate) async fn run_during(self, work: impl Future<Output = Result<()>>) -> Result<()> {
+    pub(crate) async fn run_during(mut self, work: impl Future<Output = Result<()>>) -> Result<()> {
+        // No failover waits for a bucket.
+        self.jobs.iter_mut().for_each(|job| job.backup = None);
         let (stop, statuses) = (CancellationToken::new(), self.statuses());
         let one_ended = async {
             while statuses.iter().all(|(status, _)| status.get().phase != Phase::Stopped) {
@@ -203,7 +226,7 @@ impl Pipelines {
         for job in self.jobs {
             let (stop, reader) = match &job.sides {
                 Sides::Rows(route) => (stop.clone(), Some(route.pipeline.reader.clone())),
-                Sides::Objects(..) => (stop_objects.clone(), None),
+                Sides::Objects(..) | Sides::Backup(..) => (stop_objects.clone(), None),
             };
             let config = Arc::clone(&self.config);
             let task = running.spawn(async move { job.run(&config, stop).await }).id();

@@ -12,13 +12,14 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Checkpoint, Finding, Layout, Level, Micros};
 use driftless_core::timing::wall_clock;
+use driftless_journal::backup::Download;
 use driftless_journal::relay::{Ack, Relay, RelaySettings, Snapshots};
 use driftless_journal::{
     Disk, Eviction, Fetched, Folder, Key, Keys, OnDamage, Options, Reader, Retention, check, past,
 };
 use driftless_teleport::filter::classes;
 
-use crate::config::{Config, Pipeline};
+use crate::config::{Config, Destination, Pipeline};
 use crate::ops::local::Local;
 use crate::ops::route::Followed;
 
@@ -26,7 +27,7 @@ use crate::ops::route::Followed;
 pub(crate) const FOLDER: &str = "journal";
 
 /// Returns the folder of a pipeline's journal.
-pub(crate) fn folder(config: &Config, pipeline: &Pipeline) -> PathBuf {
+pub(crate) fn folder(config: &Config, pipeline: &Pipeline<impl Destination>) -> PathBuf {
     config.state_dir.join(&pipeline.reader).join(FOLDER)
 }
 
@@ -40,8 +41,8 @@ pub(crate) fn folders(config: &Config, pipeline: &Pipeline) -> Vec<Local> {
 /// Returns how many bytes a pipeline may use for changes. Pipelines and readers get equal shares of `memory`.
 pub(crate) fn memory_share(config: &Config) -> usize {
     let leads = |one: &&Pipeline| one.is_journaled() && one.shares.first().is_none_or(|first| *first == one.name);
-    let shares = config.pipelines.len() + config.pipelines.iter().filter(leads).count();
-    usize::try_from(config.memory / shares as u64).unwrap_or(usize::MAX)
+    let shares = config.pipelines.len() + config.backup_pipelines.len() + config.pipelines.iter().filter(leads).count();
+    usize::try_from(config.memory / shares.max(1) as u64).unwrap_or(usize::MAX)
 }
 
 /// Creates the reader of a pipeline's source. `name` is the name under which the source was opened. The reader takes
@@ -51,7 +52,7 @@ pub(crate) fn memory_share(config: &Config) -> usize {
 /// Config if a key in `journal` is invalid.
 pub(crate) fn reader(
     config: &Config,
-    pipeline: &Pipeline,
+    pipeline: &Pipeline<impl Destination>,
     name: &str,
     ack: Ack,
     source: Followed,
@@ -106,6 +107,8 @@ pub(crate) struct Log {
     pub disk: Arc<dyn Disk>,
     /// The keys that decrypt the journal.
     pub keys: Keys,
+    /// Set if the journal was made from a backup.
+    pub download: Option<Arc<Download>>,
 }
 
 impl Log {
@@ -113,7 +116,7 @@ impl Log {
     ///
     /// # Errors
     /// Config if the source is read without a journal, if the journal does not exist yet, or if a key is invalid.
-    pub(crate) fn of(config: &Config, pipeline: &Pipeline) -> Result<Self> {
+    pub(crate) fn of(config: &Config, pipeline: &Pipeline<impl Destination>) -> Result<Self> {
         let name = pipeline.reader.as_str();
         let folder = folder(config, pipeline);
         if !pipeline.is_journaled() {
@@ -129,7 +132,12 @@ impl Log {
         let disk = Arc::new(Folder::at(&folder)) as Arc<dyn Disk>;
         let shares = pipeline.shares.clone();
         let pipelines = if shares.is_empty() { vec![pipeline.name.clone()] } else { shares };
-        Ok(Self { name: name.to_owned(), pipelines, folder, disk, keys: keys(pipeline)? })
+        Ok(Self { name: name.to_owned(), pipelines, folder, disk, keys: keys(pipeline)?, download: None })
+    }
+
+    /// Returns the time up to which a backup has every change. A journal records no such time.
+    pub(crate) fn complete(&self) -> Option<Micros> {
+        Some(self.download.as_ref()?.last.complete?.as_microsecond())
     }
 
     /// Folds the journal's changes into `state`, from where `open` begins. Also returns the error that kept it from
@@ -191,7 +199,7 @@ fn end(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Option<Checkpoint>> {
 /// Returns the journals in `state_dir` that no pipeline reads. `config` must have all pipelines of the file, not only
 /// those chosen with `-p`.
 pub(crate) fn unread(config: &Config) -> Vec<Log> {
-    let read: Vec<String> = config.pipelines.iter().filter_map(|one| Some(Log::of(config, one).ok()?.name)).collect();
+    let read: Vec<String> = config.sources().filter_map(|one| Some(Log::of(config, &one).ok()?.name)).collect();
     let mut names: Vec<String> = std::fs::read_dir(&config.state_dir)
         .into_iter()
         .flatten()
@@ -202,13 +210,13 @@ pub(crate) fn unread(config: &Config) -> Vec<Log> {
     let log = |name: String| {
         let folder = config.state_dir.join(&name).join(FOLDER);
         let disk = Arc::new(Folder::at(&folder)) as Arc<dyn Disk>;
-        Log { name, pipelines: Vec::new(), folder, disk, keys: Keys::default() }
+        Log { name, pipelines: Vec::new(), folder, disk, keys: Keys::default(), download: None }
     };
     names.into_iter().map(log).collect()
 }
 
 /// Checks the journal of a pipeline, or the settings of the journal that it will have. Returns the problems.
-pub(crate) fn findings(config: &Config, pipeline: &Pipeline) -> Vec<Finding> {
+pub(crate) fn findings(config: &Config, pipeline: &Pipeline<impl Destination>) -> Vec<Finding> {
     if !pipeline.is_journaled() {
         return Vec::new();
     }
@@ -246,7 +254,7 @@ fn holds_any(folder: &Path) -> bool {
     entries.into_iter().any(|entry| entry.path().extension().is_some_and(|ending| ending == "segment"))
 }
 
-fn keys(pipeline: &Pipeline) -> Result<Keys> {
+fn keys(pipeline: &Pipeline<impl Destination>) -> Result<Keys> {
     let parse = |text: &driftless_core::yaml::Secret| {
         Key::parse(text.reveal())
             .map_err(|error| error.during(format!("read the keys in `journal` of {}", pipeline.name)))

@@ -7,7 +7,7 @@ use driftless_core::model::{Checkpoint, Position, Slice};
 use driftless_core::telemetry::waits;
 use driftless_engine::plan;
 use driftless_engine::reason::Reason;
-use driftless_engine::status::{Phase, Status};
+use driftless_engine::status::{BackupStatus, Phase, Status};
 use serde::{Deserialize, Serialize};
 
 use crate::ops::reasons::Reasons;
@@ -118,6 +118,9 @@ pub struct View {
     pub gaps: u64,
     /// Number of changes left out since the process started, because the destination cannot hold their items.
     pub left_out: u64,
+    /// How current the backup is, if a process ships one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupStatus>,
     /// If this is the total of a pipeline that applies a topic: the status of each partition.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub partitions: Vec<View>,
@@ -209,6 +212,7 @@ impl From<&Status> for View {
             changes: status.changes,
             gaps: status.gaps,
             left_out: status.left_out,
+            backup: status.backup.clone(),
             partitions: Vec::new(),
         }
     }

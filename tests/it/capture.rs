@@ -1,4 +1,4 @@
-//! `capture` reads a source into its journal. A sink that was down then catches up from the journal.
+//! A pipeline without a destination fills its journal. A sink that was down then catches up from there.
 
 use driftless_testkit::pg;
 use driftless_testkit::program::Site;
@@ -39,7 +39,7 @@ fn captured_changes_reach_the_sink_after_the_source_trims_its_log() {
     site.until_caught_up(PATIENCE);
     assert!(program.stop(PATIENCE).success());
 
-    let capture = site.start("capture", &[]);
+    let capture = site.capture();
     site.wait("the capture has begun", PATIENCE, || site.log().contains("capturing into the journal"));
     for n in 0..200 {
         source.put(&item(&format!("/apps/captured-{}", n % 50), &format!("planted-{n}")));
@@ -58,7 +58,7 @@ fn captured_changes_reach_the_sink_after_the_source_trims_its_log() {
 }
 
 #[test]
-fn a_capture_resumes_after_a_kill_and_refuses_a_second_process() {
+fn a_capture_resumes_after_a_kill_and_a_second_process_stands_by() {
     let source = PgDb::create(pg::primary(), "capture", &items(50));
     let folder = tempfile::tempdir().unwrap();
     let yaml = format!(
@@ -67,20 +67,20 @@ fn a_capture_resumes_after_a_kill_and_refuses_a_second_process() {
         folder.path().join("dst")
     );
     let site = Site::new("capture-pg", &(yaml + JOURNAL));
-    let capture = site.start("capture", &[]);
+    let capture = site.capture();
     site.wait("the slot exists", PATIENCE, || {
         source.run("select count(*) from pg_replication_slots where database = current_database()") == "1"
     });
     source.put(&item("/apps/one", "planted-one"));
     let at = source.run("select pg_current_wal_lsn()");
     site.wait("the source may forget the first change", PATIENCE, || may_forget(&source, &at));
-    let second = site.run("capture", &[]);
-    assert_eq!(second.code, Some(2), "{}", second.stderr);
-    assert!(second.stderr.contains("another process"), "{}", second.stderr);
+    let second = site.capture();
+    site.wait("a second process stands by", PATIENCE, || site.log().contains("another process of this machine"));
+    assert!(second.stop(PATIENCE).success());
     capture.kill();
     source.put(&item("/apps/two", "planted-two"));
     let at = source.run("select pg_current_wal_lsn()");
-    let capture = site.start("capture", &[]);
+    let capture = site.capture();
     site.wait("the source may forget the second change, too", PATIENCE, || may_forget(&source, &at));
     assert!(capture.stop(PATIENCE).success());
     assert!(!folder.path().join("dst").exists(), "a capture must not touch the destination");
@@ -103,9 +103,9 @@ fn a_capture_without_a_journal_yet_starts_at_the_sinks_checkpoint() {
     site.until_caught_up(PATIENCE);
     assert!(program.stop(PATIENCE).success());
     source.put(&item("/apps/between", "planted-between"));
-    assert_eq!(site.start("capture", &[]).ended(PATIENCE).code(), Some(2), "`run` would not read this journal");
+    assert_eq!(site.capture().ended(PATIENCE).code(), Some(2), "`run` would not read this journal");
     site.configure(&(yaml + JOURNAL));
-    let capture = site.start("capture", &[]);
+    let capture = site.capture();
     site.wait("the capture has begun", PATIENCE, || site.log().contains("capturing into the journal"));
     source.put(&item("/apps/behind", "planted-behind"));
     let at = source.run("select pg_current_wal_lsn()");
@@ -175,7 +175,6 @@ fn a_capture_without_a_journal_is_refused() {
         "capture-off",
         "src: { type: sqlite, path: /nowhere }\ndst: { type: sqlite, path: /elsewhere }\njournal: { enabled: false }\n",
     );
-    let refused = site.run("capture", &[]);
-    assert_eq!(refused.code, Some(2), "{}", refused.stderr);
-    assert!(refused.stderr.contains("set `enabled: true`"), "{}", refused.stderr);
+    assert_eq!(site.capture().ended(PATIENCE).code(), Some(2), "{}", site.log());
+    assert!(site.log().contains("set `enabled: true`"), "{}", site.log());
 }

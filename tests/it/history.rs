@@ -4,10 +4,10 @@ use std::process::Command;
 
 use driftless_testkit::boto::DynamoDb;
 use driftless_testkit::etcddb::EtcdDb;
-use driftless_testkit::{etcd, pg};
 use driftless_testkit::program::{Running, Site};
 use driftless_testkit::teleport::{Item, PgDb, SqliteDb, uuid};
 use driftless_testkit::until::PATIENCE;
+use driftless_testkit::{etcd, pg};
 use serde_json::{Value, json};
 
 /// The stdout of a command that succeeds. It goes to no log, so it may hold secrets.

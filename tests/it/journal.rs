@@ -274,10 +274,10 @@ fn a_plain_segment_under_a_key_is_never_applied() {
     let site = &captured.site;
     crate::promote::cluster_items().iter().for_each(|item| captured.source.put(item));
     captured.fill();
-    // With only an old key, `capture` appends what a forger would: a plain segment that continues the chain.
+    // With only an old key, a capture appends what a forger would: a plain segment that continues the chain.
     let yaml = std::fs::read_to_string(site.config()).unwrap();
     std::fs::write(site.config(), yaml.replace(&key, &format!("old_keys: ['{}']", "5".repeat(64)))).unwrap();
-    let capture = site.start("capture", &[]);
+    let capture = site.capture();
     captured.put("/apps/forged", b"{}", 21);
     site.wait("the change is captured", PATIENCE, || changes(&captured.history(&[])).len() == 23);
     assert!(capture.stop(PATIENCE).success());

@@ -12,6 +12,7 @@
 #![allow(clippy::unwrap_used)] // A failing test panics.
 
 mod audit;
+mod backup;
 mod brake;
 mod capture;
 mod cli;

@@ -250,7 +250,7 @@ fn capture_one_change(site: &Site, put: impl Fn(&Item)) {
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert!(running.stop(PATIENCE).success());
-    let capturing = site.start("capture", &[]);
+    let capturing = site.capture();
     put(&item("/captured", &json!("planted")));
     site.wait("the journal to have the change", PATIENCE, || crate::history::count(site, "/captured") > 0);
     assert!(capturing.stop(PATIENCE).success());

@@ -2,6 +2,7 @@
 //! tools showed then.
 
 use driftless_testkit::pg;
+use driftless_testkit::program::Running;
 use driftless_testkit::program::Site;
 use driftless_testkit::scale::{PLANTED, pick};
 use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us, uuid};
@@ -109,18 +110,24 @@ pub fn snapshots(site: &Site) -> Vec<Value> {
 impl Past {
     /// Copies a source while it changes, and saves its content in between.
     pub fn made(name: &str, source: Db, count: u64, work: impl Fn(&Db, u64) -> u64) -> Self {
-        Self::made_by("run", name, source, count, work)
+        Self::made_by(|site| site.start("run", &[]), name, source, count, work)
     }
 
-    /// The same with `run` or `capture`.
-    pub fn made_by(verb: &str, name: &str, source: Db, count: u64, work: impl Fn(&Db, u64) -> u64) -> Self {
+    /// The same with the process that `start` starts.
+    pub fn made_by(
+        start: fn(&Site) -> Running,
+        name: &str,
+        source: Db,
+        count: u64,
+        work: impl Fn(&Db, u64) -> u64,
+    ) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let site = Site::new(name, "");
         let sink = SqliteDb::at(folder.path().join("live"));
         let dst = Db::Sqlite(SqliteDb::at(&sink.folder)).yaml();
         let journal = "{ enabled: true, snapshot_every: 2s }";
         site.configure(&format!("name: s\nsrc: {}\ndst: {dst}\njournal: {journal}\n", source.yaml()));
-        let program = site.start(verb, &[]);
+        let program = start(&site);
         let journal = site.folder().join("state/s/journal");
         site.wait("a snapshot is complete", PATIENCE, || journal.is_dir() && !snapshots(&site).is_empty());
         let mut moments = Vec::new();
@@ -314,7 +321,7 @@ fn raw_tables_can_be_restored_and_replayed_with_partial_updates() {
         format!("name: r\nsrc: {src}\ndst: {dst}\njournal: {{ enabled: true, snapshot_every: 1s }}\n")
     };
     site.configure(&yaml(&source.url(), "postgresql://user@127.0.0.1:1/none"));
-    let capture = site.start("capture", &[]);
+    let capture = site.capture();
     let journal = site.folder().join("state/r/journal");
     site.wait("a snapshot is complete", PATIENCE, || journal.is_dir() && !snapshots(&site).is_empty());
     let mut moments = Vec::new();

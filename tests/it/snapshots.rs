@@ -254,7 +254,7 @@ fn a_snapshot_is_taken_every_period_or_never() {
         )
     };
     let site = Site::new("snapshots-period", &yaml("0"));
-    let capture = site.start("capture", &[]);
+    let capture = site.start("run", &[]);
     let journal = site.folder().join("state/s/journal");
     site.wait("the capture has begun", PATIENCE, || size(&journal) > 0);
     source.put(&Item { key: "/apps/one".into(), ..items(1)[0].clone() });
@@ -262,7 +262,7 @@ fn a_snapshot_is_taken_every_period_or_never() {
     assert!(capture.stop(PATIENCE).success());
     assert_eq!(whole(&site), 0);
     site.configure(&yaml("1s"));
-    let capture = site.start("capture", &[]);
+    let capture = site.start("run", &[]);
     site.wait("three snapshots are complete", PATIENCE, || journal.is_dir() && whole(&site) >= 3);
     assert!(capture.stop(PATIENCE).success());
     let listing = site.done("journal ls", &[]);

@@ -45,7 +45,7 @@ fn no_command_follows_a_link_in_the_state() {
     ["verify", "status", "promote"].into_iter().for_each(refused);
     fs::remove_dir_all(&state).unwrap();
     symlink(elsewhere.path(), &state).unwrap();
-    ["forget", "clone", "capture", "check"].into_iter().for_each(refused);
+    ["forget", "clone", "backup", "check"].into_iter().for_each(refused);
 }
 
 #[test]

@@ -3,12 +3,13 @@
 import unittest
 
 import sandbox
+from backup import Backup
 from chart import Chart
 from failover import Brake, DynamoDb, Kafka, Rotation, Sqlite
 from test_cluster import TestCluster
 from undo import Undo
 
-PROOFS = (Sqlite, DynamoDb, Rotation, Brake, Undo, Kafka, TestCluster, Chart)
+PROOFS = (Sqlite, DynamoDb, Rotation, Brake, Backup, Undo, Kafka, TestCluster, Chart)
 
 sandbox.isolate()
 unittest.main(defaultTest=[proof.__name__ for proof in PROOFS], verbosity=2)

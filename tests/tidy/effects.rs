@@ -56,6 +56,7 @@ fn is_pure(path: &str) -> bool {
                 .contains(&file)
         }
         "dynamodb-simulator" => !["main.rs", "server.rs"].contains(&name),
+        "journal" if ["backup/lines.rs", "backup/plan.rs"].contains(&file) => true,
         "objects" => file == "layout.rs",
         "kafka" if file == "state.rs" => true,
         _ => file.starts_with("wire/") || BACKENDS.contains(&name),

@@ -68,6 +68,10 @@ pub mod names {
     pub const READY: &str = "driftless_ready";
     /// Seconds since a comparison last found the replica equal to its source.
     pub const VERIFY_AGE: &str = "driftless_verify_age_seconds";
+    /// Gauge: the age of the last moment up to which the backup has every change.
+    pub const BACKUP_AGE: &str = "driftless_backup_age_seconds";
+    /// Gauge: 1 if the last attempt to ship the backup has failed, or has left a file out.
+    pub const BACKUP_FAILING: &str = "driftless_backup_failing";
     /// Seconds since the last drill that passed.
     pub const DRILL_AGE: &str = "driftless_drill_age_seconds";
 }

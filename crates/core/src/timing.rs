@@ -70,6 +70,8 @@ pub struct Periods {
     pub quiet: Duration,
     /// How long after its start `run` compares a replica that nobody has watched meanwhile: 10 s.
     pub first_verify: Duration,
+    /// How often `run` ships new changes to a backup: 10 s. Each time costs an object.
+    pub backup: Duration,
 }
 
 /// How long a peer may take. After a limit, driftless gives up on the request or treats the peer as gone.
@@ -144,6 +146,7 @@ impl Default for Periods {
             settle: seconds(1),
             quiet: seconds(3),
             first_verify: seconds(10),
+            backup: seconds(10),
         }
     }
 }
@@ -206,7 +209,7 @@ impl Limits {
 
 impl Timing {
     /// Returns every period and limit with its name in [`VARIABLE`].
-    pub fn fields(&mut self) -> [(&'static str, &mut Duration); 35] {
+    pub fn fields(&mut self) -> [(&'static str, &mut Duration); 36] {
         let Self { periods, limits } = self;
         [
             ("idle_commit", &mut periods.idle_commit),
@@ -228,6 +231,7 @@ impl Timing {
             ("settle", &mut periods.settle),
             ("quiet", &mut periods.quiet),
             ("first_verify", &mut periods.first_verify),
+            ("backup", &mut periods.backup),
             ("takeover", &mut limits.takeover),
             ("owner_watch", &mut limits.owner_watch),
             ("status", &mut limits.status),

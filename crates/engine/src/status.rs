@@ -120,6 +120,19 @@ pub struct Status {
     /// Set by whoever has found that the sink differs from the source. The pipeline repairs it, unless the brake trips,
     /// and then clears this sentence.
     pub difference: Option<String>,
+    /// Set by whoever backs up the pipeline's source.
+    pub backup: Option<BackupStatus>,
+}
+
+/// How current the backup of a pipeline is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct BackupStatus {
+    /// Whether the pipeline has a replica, too. If not, its lag is that of the backup.
+    pub has_replica: bool,
+    /// The time up to which the backup has every change; `None` until this process knows one.
+    pub complete: Option<jiff::Timestamp>,
+    /// Why the last attempt has failed, or has left a file out.
+    pub error: Option<String>,
 }
 
 impl Status {

@@ -121,7 +121,7 @@ fn check_snapshot(disk: &Arc<dyn Disk>, keys: &Keys, expected: Expected) -> Opti
     let every = expected.snapshot_every?;
     let ended = snapshots(disk, keys).ok()?.last()?.ended_at;
     let what = "the newest snapshot in the journal is older than two `snapshot_every` intervals";
-    let remedy = "start `run` or `capture`; if one is running, its log says why it takes no snapshot";
+    let remedy = "start `run`; if it is running, its log says why it takes no snapshot";
     (expected.now.saturating_sub(ended) > every.saturating_mul(2)).then(|| Finding::new(Level::Warning, what, remedy))
 }
 

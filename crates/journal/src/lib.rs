@@ -17,10 +17,12 @@
 //!
 //! `format` defines the bytes of segments and frames, `codec` those of records, and `crypt` their encryption.
 //!
-//! Of driftless, this crate uses only `driftless-core`. Start at [`Writer`] and [`Reader`].
+//! Of driftless, this crate uses `driftless-core`, and `driftless-objects` for a [`backup`].
+//! Start at [`Writer`] and [`Reader`].
 #![warn(unreachable_pub)]
 
 mod back;
+pub mod backup;
 pub mod check;
 mod codec;
 mod crypt;

@@ -20,6 +20,8 @@ pub enum Layout {
     AuditLog,
     /// Any objects.
     Raw,
+    /// The objects of a backup. No pipeline copies these.
+    Backup,
 }
 
 impl Layout {
@@ -33,6 +35,7 @@ impl Layout {
             // Recordings are never in a subfolder. Teleport uses subfolders for its unfinished uploads.
             Self::Recordings => false,
             Self::AuditLog => !name.contains('/') && !["records", "upload", "playbacks", UNFINISHED].contains(&name),
+            Self::Backup => matches!(name.split('/').next(), Some("log" | "snapshots")),
             Self::Athena | Self::Raw => name.split('/').next() != Some(UNFINISHED),
         }
     }
@@ -44,7 +47,7 @@ impl Layout {
             Self::Recordings => !file.starts_with('.') && !file.ends_with(".lock"),
             Self::Athena => file.ends_with(".parquet"),
             Self::AuditLog => file.ends_with(".log") && name != LINK,
-            Self::Raw => true,
+            Self::Raw | Self::Backup => true,
         };
         is_wanted && !file.is_empty() && folder.is_none_or(|folder| self.has_folder(folder))
     }

@@ -18,8 +18,9 @@ const EXPECTED: &str = "an address that begins with s3://, gs://, azblob:// or f
 
 /// The URI options that driftless either uses or can safely ignore. For any other option, driftless tells the user that
 /// the option is ignored.
-const OPTIONS: [&str; 13] = [
+const OPTIONS: [&str; 14] = [
     "complete_initiators",
+    "container",
     "credentialsPath",
     "disablesse",
     "endpoint",
@@ -120,6 +121,11 @@ impl Settings {
     pub fn read(keys: Section<'_>) -> Result<Self> {
         keys.accept(&["type"]);
         let layout = keys.choice("layout", &Layout::WORDS)?.unwrap_or_default();
+        Self::read_location(keys, layout)
+    }
+
+    /// Reads `uri` and the credentials, and refuses all keys that are still unread.
+    pub fn read_location(keys: Section<'_>, layout: Layout) -> Result<Self> {
         let mut settings =
             Self::parse(&keys.required("uri", EXPECTED)?, layout).map_err(|why| keys.wrong("uri", why))?;
         settings.timing = keys.context.timing;
@@ -145,7 +151,7 @@ impl Settings {
     /// A phrase such as "must have an absolute path", which the caller puts after the name of the configuration key.
     /// The phrase never quotes the URI.
     pub fn parse(uri: &str, layout: Layout) -> Result<Self, String> {
-        let parts = Uri::split(uri).ok_or_else(|| format!("must be {EXPECTED}"))?;
+        let mut parts = Uri::split(uri).ok_or_else(|| format!("must be {EXPECTED}"))?;
         // The start of a password can look like a port.
         let has_password = parts.host.contains(':') && uri.contains('@');
         if parts.scheme != "file" && (has_password || !is_host(parts.host)) {
@@ -160,8 +166,21 @@ impl Settings {
                 return Err("must be a folder (file://…) for `layout: audit_log`, because log files grow".to_owned());
             }
             "s3" => (parts.s3()?, parts.path),
+            // Teleport has no URI for a backup, so these take the usual forms.
+            "gs" if layout == Layout::Backup && parts.path.len() > 1 => {
+                let prefix = std::mem::take(&mut parts.path);
+                (parts.gcs()?, prefix)
+            }
+            "azblob" | "azblob-http" if layout == Layout::Backup => {
+                let container = parts.option("container").or(parts.option("session_container"));
+                let expected =
+                    "must name a container, such as azblob://account.blob.core.windows.net?container=backups";
+                (parts.azure(container.ok_or(expected)?)?, parts.option("path").unwrap_or_default())
+            }
             "gs" => (parts.gcs()?, parts.option("path").unwrap_or_default()),
-            "azblob" | "azblob-http" => (parts.azure()?, String::new()),
+            "azblob" | "azblob-http" => {
+                (parts.azure(parts.option("session_container").unwrap_or_else(|| "session".to_owned()))?, String::new())
+            }
             _ => return Err(format!("must be {EXPECTED}")),
         };
         let prefix = match prefix.trim_matches('/') {
@@ -260,14 +279,13 @@ impl<'a> Uri<'a> {
         Ok(Location::Gcs { bucket, credentials, endpoint: self.endpoint()? })
     }
 
-    fn azure(&self) -> Result<Location, String> {
+    fn azure(&self, container: String) -> Result<Location, String> {
         let address = self.address(if self.scheme == "azblob" { "https" } else { "http" }, self.host)?;
         // An emulator has the account in the path, and Azure has it in the host name.
         let (account, endpoint) = match self.path.trim_matches('/') {
             "" => (self.host.split(['.', ':']).next().unwrap_or_default(), address),
             account => (account, format!("{address}/{account}")),
         };
-        let container = self.option("session_container").unwrap_or_else(|| "session".to_owned());
         if !is_name(account) || !is_name(&container) {
             return Err("must name an account, such as azblob://account.blob.core.windows.net".to_owned());
         }

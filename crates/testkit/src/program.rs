@@ -115,9 +115,13 @@ impl Site {
 
     /// Returns a command of the program with this configuration.
     pub fn command(&self, verb: &str, options: &[&str]) -> Command {
+        self.command_alone(verb, &[&["-c", self.config().to_str().unwrap()], options].concat())
+    }
+
+    fn command_alone(&self, verb: &str, options: &[&str]) -> Command {
         let mut words = self.within.iter().cloned().chain([crate::paths::program()]);
         let mut command = Command::new(words.next().unwrap());
-        command.args(words).args(verb.split(' ')).arg("-c").arg(self.config()).args(options);
+        command.args(words).args(verb.split(' ')).args(options);
         if self.watched {
             command.arg("-vvv").env(LISTEN, "127.0.0.1:0");
         }
@@ -151,6 +155,25 @@ impl Site {
         let (run, n) = (std::process::id() % 250, COUNT.fetch_add(1, Ordering::Relaxed));
         let address = [127, 1 + run, 1 + n / 250 % 250, 1 + n % 250].map(|part| u8::try_from(part).unwrap());
         Some(SocketAddr::from((Ipv4Addr::from(address), 9464)))
+    }
+
+    /// Returns the age recipient of the site's file `identity`, and creates that if it is missing.
+    pub fn recipient(&self) -> String {
+        let script = "[ -e identity ] || age-keygen -o identity; age-keygen -y identity";
+        let made = Command::new("sh").args(["-c", script]).current_dir(self.folder()).output().unwrap();
+        assert!(made.status.success(), "age is missing: run `make servers`");
+        String::from_utf8(made.stdout).unwrap().trim().to_owned()
+    }
+
+    /// Starts `run` with a backup in place of `dst: {…}`, so that changes reach the journal and no destination.
+    pub fn capture(&self) -> Running {
+        let yaml =
+            std::fs::read_to_string(self.config()).unwrap().replace("snapshot_every: never", "snapshot_every: 24h");
+        let (before, after) = yaml.split_once("dst: {").unwrap();
+        let (folder, recipient, rest) = (self.folder().display(), self.recipient(), after.split_once('}').unwrap().1);
+        let yaml = format!("{before}backup: {{ uri: 'file://{folder}/backup', recipients: [{recipient}] }}{rest}");
+        std::fs::write(self.folder().join("capture.yaml"), yaml).unwrap();
+        self.spawn(self.command_alone("run", &["-c", "capture.yaml"]))
     }
 
     /// Starts a command and returns while it runs.
@@ -191,7 +214,12 @@ impl Site {
 
     /// Runs a command to its end. Its output also goes to the log.
     pub fn run(&self, verb: &str, options: &[&str]) -> Finished {
-        let output = self.command(verb, options).output().unwrap();
+        self.run_alone(verb, &[&["-c", self.config().to_str().unwrap()], options].concat())
+    }
+
+    /// The same without the configuration.
+    pub fn run_alone(&self, verb: &str, options: &[&str]) -> Finished {
+        let output = self.command_alone(verb, options).output().unwrap();
         let mut log = self.log_file();
         log.write_all(&output.stdout).and_then(|()| log.write_all(&output.stderr)).unwrap();
         Finished {

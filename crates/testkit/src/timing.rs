@@ -36,6 +36,7 @@ pub fn timing() -> Timing {
         settle: millis(250),
         quiet: millis(100),
         first_verify,
+        backup: millis(500),
     };
     let limits = Limits {
         // A process that follows a dead owner sits these two out, so they cannot be long. A live owner shows itself

@@ -25,6 +25,9 @@ pub(crate) struct Promote {
     /// Set the replica back to this time first (2026-04-01T12:10:30Z, or an age: 1h); does not use the source
     #[arg(long, value_name = "TIME", value_parser = moment)]
     pub at: Option<Timestamp>,
+    /// Take that state from the backup, which this age identity decrypts, and not from the journal
+    #[arg(short, long, value_name = "FILE", requires = "at")]
+    pub identity: Option<PathBuf>,
     /// Apply the changes that the brake holds
     #[arg(long, conflicts_with = "at")]
     pub accept_held: bool,

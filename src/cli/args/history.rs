@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::Target;
+use super::ArchiveArgs;
 
 /// Options of `history`.
 #[derive(Clone, Debug, Args)]
@@ -11,12 +11,12 @@ A time is an age (1h), `now`, a date, or a date and time (2026-04-01T12:10:30Z);
 prints positions. Heartbeats are left out unless you name them; / names everything.\n\n\
 Example: driftless history --since 1h role/dev --diff")]
 pub(crate) struct History {
-    /// Which configuration.
+    /// Which history.
     #[command(flatten)]
-    pub target: Target,
+    pub archive: ArchiveArgs,
     /// Only this resource (role/dev), kind (role), prefix of keys (/roles/), table, or row (public.accounts/42)
     pub what: Option<String>,
-    /// Begin at this time, or after this position; by default where the history begins
+    /// Begin at this time, or after this position; by default where the journal begins, or at a backup's last snapshot
     #[arg(long, value_name = "TIME|POSITION")]
     pub since: Option<String>,
     /// End with this time or position
@@ -36,9 +36,9 @@ pub(crate) struct History {
 Prints a resource whole or not at all. If it was deleted, says when, and exits with 2.\n\n\
 Example: driftless show role/dev --at 1h | tctl create -f")]
 pub(crate) struct Show {
-    /// Which configuration.
+    /// Which history.
     #[command(flatten)]
-    pub target: Target,
+    pub archive: ArchiveArgs,
     /// A resource (role/dev), kind (role), key (/roles/dev/params), table, or row (public.accounts/42)
     pub what: String,
     /// An age (1h), a date, a date and time, or a position; by default the end of the history

@@ -6,9 +6,11 @@ use std::sync::LazyLock;
 use clap::{ArgAction, ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
+mod backup;
 mod failover;
 mod history;
 
+pub(crate) use self::backup::{ArchiveArgs, Backup, BackupCommand};
 pub(crate) use self::failover::{Drill, Failback, Gate, Promote, Resume, Reverse};
 pub(crate) use self::history::{History, Show};
 
@@ -22,14 +24,14 @@ const EXAMPLES: &str = "Examples:
   driftless verify -c clone.yaml --repair   compare both sides, and correct the replica
   driftless promote -c clone.yaml           make the replica the live backend of its cluster
   driftless show -c clone.yaml role/dev --at 1h | tctl create -f   bring back a role
-  driftless restore -c back.yaml --at 2026-04-01T12:10:30Z   write the state at that time into an empty destination
+  driftless restore --from s3://backups --identity key.txt --to sqlite:///srv/backend   restore from a backup
 
 A configuration of `teleport backend clone` works unchanged:
   src: { type: sqlite, path: /var/lib/teleport/backend }
   dst: { type: postgresql, conn_string: \"postgresql://teleport@db-2/teleport?sslmode=verify-full\" }
 
 Exit codes: 0 done, 1 failed, 2 usage or configuration, 3 another process has taken over,
-4 the sides differ, or the journal is damaged.";
+4 the sides differ, or the journal or backup is damaged.";
 
 /// The end of `init --help`.
 const INIT: &str = "\
@@ -134,13 +136,9 @@ With --json the last line is {\"event\":\"done\",\"items\":…,\"bytes\":…,\"s
                             (127.0.0.1:9464)."
     )]
     Run(Follow),
-    /// Read every source into its journal until stopped, and touch no destination
-    #[command(after_help = "\
-Continues where the journal ends, and lets the source delete the changes that the journal has. If the source no longer \
-has the next changes, the journal notes a gap. Stop a `run` of the same configuration first: both need the same \
-journal.")]
-    Capture(Target),
-    /// Write the changes of a past period from the journal into the destination
+    /// Make a backup now, for example before an upgrade; or list and verify backups
+    Backup(Backup),
+    /// Write the changes of a past period from the journal or a backup into the destination
     #[command(after_help = "\
 Applies the configured filters, and does not contact the source. --since is a time (2026-04-01T12:10:30Z), or a \
 position as `status` and `history --json` print it. The destination must hold the state at --since: `restore --at` \
@@ -148,7 +146,7 @@ creates it. If a replay is interrupted, run it again, and it continues. When it 
 from the destination.\n\n\
 With --json the last line is {\"event\":\"done\",\"name\":…,\"changes\":…,\"first\":…,\"last\":…,…}.")]
     Replay(Replay),
-    /// Write the state at a past time from the journal into an empty destination
+    /// Write the state at a past time from the journal or a backup into an empty destination
     #[command(after_help = "\
 Takes the journal's newest snapshot before that time (`journal.snapshot_every`), and the changes after it. The result \
 is the state before the first transaction that was committed after that time. Applies the configured filters, and does \
@@ -267,6 +265,9 @@ pub(crate) struct Init {
     /// Destination of the recordings, as in Teleport's `audit_sessions_uri`
     #[arg(long, value_name = "URI", group = "destination")]
     pub to_recordings: Option<String>,
+    /// Back up the state and the cluster's files to this bucket or folder; prints a new identity, once
+    #[arg(long, value_name = "URI", group = "destination")]
+    pub backup_to: Option<String>,
     /// Allow `run` to turn on the stream of a DynamoDB audit table, without asking
     #[arg(long)]
     pub enable_streams: bool,
@@ -307,9 +308,12 @@ pub(crate) struct Follow {
 /// Options of `replay`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Replay {
-    /// Which configuration.
+    /// Which history.
     #[command(flatten)]
-    pub target: Target,
+    pub archive: ArchiveArgs,
+    /// Write here instead of `dst`: sqlite:///DIR, postgresql://…, dynamodb://TABLE?region=… or etcd://HOST,HOST/PREFIX
+    #[arg(long, value_name = "URI")]
+    pub to: Option<String>,
     /// Begin with the first change after this time or position
     #[arg(long, value_name = "TIME|POSITION")]
     pub since: String,
@@ -339,12 +343,18 @@ pub(crate) struct Replay {
 /// Options of `restore`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Restore {
-    /// Which configuration.
+    /// Which history.
     #[command(flatten)]
-    pub target: Target,
-    /// The time or position to restore
-    #[arg(long, value_name = "TIME|POSITION")]
-    pub at: String,
+    pub archive: ArchiveArgs,
+    /// Write here instead of `dst`: sqlite:///DIR, postgresql://…, dynamodb://TABLE?region=… or etcd://HOST,HOST/PREFIX
+    #[arg(long, value_name = "URI")]
+    pub to: Option<String>,
+    /// The time or position to restore, or `end`; for a backup by default its end, or the moment before a disaster
+    #[arg(long, value_name = "TIME|POSITION", required_unless_present = "identity")]
+    pub at: Option<String>,
+    /// Restore the backup's files below this folder
+    #[arg(long, value_name = "DIR", requires = "identity")]
+    pub files_to: Option<PathBuf>,
     /// Write into a destination that is not empty; items that only the destination has are kept
     #[arg(long)]
     pub force: bool,

@@ -46,7 +46,7 @@ pub(crate) async fn stop_others(config: &Config) -> Result<()> {
     while let Some(local) = all.iter().find(|local| local.lock_journal().is_err()) {
         if begun.elapsed() > limits.progress {
             return Err(Error::config(format!(
-                "a process still writes the journal in {}; stop the service, or `driftless capture`, and try again",
+                "a process still writes the journal in {}; stop the service, and try again",
                 local.dir().display()
             )));
         }

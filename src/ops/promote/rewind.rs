@@ -8,13 +8,16 @@ use std::sync::Arc;
 
 use driftless_core::convert::Codec;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Changes, Checkpoint, Claim, Commit, Damage, Hold, Micros, Op, Owner, Row};
+use driftless_core::model::{
+    Batch, Changes, Checkpoint, Claim, Commit, Damage, Hold, Micros, Op, Owner, Row, commit_time,
+};
 use driftless_core::pages::each_row;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_engine::plan;
 use driftless_engine::status::StatusHandle;
 use driftless_journal::Reader;
+use driftless_journal::backup::Window;
 use driftless_teleport::rewind::{Consequences, Rewind};
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
@@ -22,6 +25,7 @@ use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 
 use crate::config::{Config, Pipeline};
+use crate::ops::backup::read;
 use crate::ops::journal::Bound;
 use crate::ops::promote::catch_up::own;
 use crate::ops::restore::restore;
@@ -58,9 +62,16 @@ impl EarlierState {
         }
         let busy = || Error::transient("another `promote --at` of this pipeline is running");
         let folder = Scratch::new(&route.local, "rewind")?.ok_or_else(busy)?;
-        let fill = Pipeline { dst: folder.backend()?, ..route.pipeline.clone() };
+        let mut fill = Pipeline { dst: folder.backend()?, ..route.pipeline.clone() };
+        let log = match fill.backup.as_ref().filter(|backup| backup.keys.can_read()) {
+            None => Log::of(config, &fill)?,
+            Some(backup) => {
+                let download = read::download(backup, Window { since: Some(at), until: None }, false).await?;
+                fill.src = read::source(&download.last.origin, Some(&fill.src))?;
+                download.into()
+            }
+        };
         let (bound, status) = (Bound::Time(at.as_microsecond()), StatusHandle::new(&fill.name));
-        let log = Log::of(config, &fill)?;
         let restoring = Box::pin(restore(config, &fill, &log, &bound, false, status, CancellationToken::new()));
         // Its log lines would read as if the replica were written.
         let restored = waiting("the journal to restore that state", restoring.with_subscriber(NoSubscriber::default()))
@@ -69,24 +80,27 @@ impl EarlierState {
         let record = status::inspect(route).await?;
         let keeps_foreign = record.as_ref().is_some_and(|one| one.foreign) && !(fill.prune || config.permissions.prune);
         let reached = record.map(|record| record.frontier().tail()).unwrap_or_default();
-        if !restored.later && !shared::captured(config, &fill)?.is_some_and(|end| end.covers_open_partitions(&reached))
-        {
+        let is_complete = restored.later || Some(at.as_microsecond()) <= log.complete();
+        if let (false, Some(end)) = (is_complete, log.complete().and_then(commit_time)) {
+            return Err(Error::config(format!("the backup ends earlier; use `--at {end}`")));
+        }
+        if !is_complete && !shared::captured(config, &fill)?.is_some_and(|end| end.covers_open_partitions(&reached)) {
             return Err(Error::config(
                 "this journal ends before the replica does; use the machine that ran the pipeline at that time",
             ));
         }
         let scratch = Route::open(config, &fill)?;
-        let (rewind, kept, unread) = compare(config, route, &scratch, at.as_microsecond(), keeps_foreign).await?;
+        let (rewind, kept, unread) = compare(log, route, &scratch, at.as_microsecond(), keeps_foreign).await?;
         let refusal = rewind.rotated.as_ref().map(|kind| {
             format!("the {kind} authority was rotated since, and agents trust its new keys; choose a later time")
         });
         add(&scratch, &kept).await?;
         let unread = unread
             .map(|error| error.to_string())
-            .or((!restored.later).then(|| format!("the journal has nothing after {at}, and may have stopped earlier")));
+            .or((!is_complete).then(|| format!("the journal has nothing after {at}, and may have stopped earlier")));
         let warning = unread.map(|why| format!("newer locks may be missing: {why}"));
         let consequences = rewind.consequences();
-        Ok(Self { at, is_complete: restored.later, consequences, warning, refusal, scratch, _folder: folder })
+        Ok(Self { at, is_complete, consequences, warning, refusal, scratch, _folder: folder })
     }
 
     /// Makes the replica of `pipeline` equal to this state. May be repeated.
@@ -112,7 +126,7 @@ impl EarlierState {
 /// Compares the state in `scratch` with the replica, and with the changes after the time `at`. Keeps the newer
 /// locks, and with `keeps_foreign` the items of the replica that are neither in that state nor among these changes.
 async fn compare(
-    config: &Config,
+    log: Log,
     route: &Route,
     scratch: &Route,
     at: Micros,
@@ -140,7 +154,7 @@ async fn compare(
         batch.rows().filter(|row| row.at > at).for_each(|row| later(found, row, &*of_source, false))
     };
     let open = move |disk, keys| Reader::at_time(disk, keys, at + 1);
-    let ((rewind, locks, foreign), unread) = Log::of(config, &route.pipeline)?.fold(open, found, changes).await?;
+    let ((rewind, locks, foreign), unread) = log.fold(open, found, changes).await?;
     Ok((rewind, foreign.into_iter().chain(locks).collect(), unread))
 }
 

@@ -26,11 +26,11 @@ struct Case {
     yaml: String,
 }
 
-fn user(n: usize) -> String {
+pub fn user(n: usize) -> String {
     format!("/web/users/u{n}/params")
 }
 
-fn side(site: &Site, backend: &str, name: &str, items: Option<&[Item]>) -> Side {
+pub fn side(site: &Site, backend: &str, name: &str, items: Option<&[Item]>) -> Side {
     match backend {
         "sqlite" => Side::sqlite(&site.folder().join(name), items),
         "postgresql" => Side::pg(pg::primary(), name, items),

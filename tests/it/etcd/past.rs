@@ -34,7 +34,7 @@ fn captured_changes_reach_the_sink_after_the_cluster_compacted_them() {
     site.until_caught_up(PATIENCE);
     assert!(program.stop(PATIENCE).success());
     let before = shown(&site);
-    let capture = site.start("capture", &[]);
+    let capture = site.capture();
     site.wait("the capture has begun", PATIENCE, || site.log().contains("capturing into the journal"));
     let lease = server.grant(3_600);
     let changes: u64 = (1..20).map(|round| change(&source, round, &lease)).sum();

@@ -205,8 +205,13 @@ fn the_past_goes_from_a_journal_into_a_topic_and_from_a_topic_into_a_journal() {
     aim(&chain.capture, &chain.topic, &source, &side);
     let _capture = chain.capture.start("run", &[]);
     chain.capture.until_caught_up(PATIENCE);
-    aim(&chain.applier, "apply", &side, &chain.sink.yaml());
-    let recorder = chain.applier.start("capture", &[]);
+    aim(
+        &chain.applier,
+        "apply",
+        &side,
+        &format!("{{ type: sqlite, path: {:?} }}", chain.applier.folder().join("other")),
+    );
+    let recorder = chain.applier.start("run", &[]);
     let has =
         |verb: &str, text: &str, count| chain.applier.run(verb, &["--json"]).stdout.matches(text).count() >= count;
     chain.applier.wait("each partition has a snapshot", PATIENCE, || has("journal ls", "\"ended\"", 3));
@@ -216,6 +221,7 @@ fn the_past_goes_from_a_journal_into_a_topic_and_from_a_topic_into_a_journal() {
     chain.capture.until_caught_up(PATIENCE);
     assert!(recorder.stop(PATIENCE).success(), "{}", chain.applier.log());
 
+    aim(&chain.applier, "apply", &side, &chain.sink.yaml());
     let restored = chain.applier.run("restore", &["--at", &jiff::Timestamp::now().to_string()]);
     assert_eq!(restored.code, Some(0), "{}", restored.stderr);
     assert_same(&chain.source.dump(now_us()), &chain.sink.dump(now_us()));

@@ -331,7 +331,7 @@ fn held_then(name: &str, source: Side, ack: Ack, harm: impl FnOnce(&mut Case)) -
     case.until_consistent(0);
     if ack == Ack::Journal {
         assert!(program.stop(PATIENCE).success());
-        program = case.site.start("capture", &[]);
+        program = case.site.capture();
     }
     let held = case.hold();
     // Each round ends at least one frame, and a cut takes up to eight.

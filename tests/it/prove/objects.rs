@@ -173,6 +173,8 @@ fn other_clouds_pass_recordings_on() {
     }
     assert!(rclone(&["lsf", &container]).contains(&format!("{0}\n{0}.metadata\n", session(0))));
     assert_same(&s3.remote("first"), &s3.remote("last"));
+    let backup = format!("azblob-http://{account}?container=session&path=cluster");
+    crate::backup::round_trip(&backup, vec![format!("AZURE_STORAGE_ACCOUNT_KEY={AZURITE_KEY}")]);
     for server in [&mut server, &mut gcs] {
         server.kill().and_then(|()| server.wait()).unwrap();
     }

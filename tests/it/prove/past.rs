@@ -264,7 +264,7 @@ fn test_cluster_gets_no_secret_from_restore_or_replay() {
         };
         let (restored, replayed) = (sink("restored"), sink("replayed"));
         aim(&restored, "");
-        let capture = site.start("capture", &[]);
+        let capture = site.capture();
         let journal = site.folder().join(format!("state/past_{route}/journal"));
         site.wait("a snapshot is complete", PATIENCE, || journal.is_dir() && !snapshots(&site).is_empty());
         let begin = rfc3339(now_us());

@@ -18,6 +18,7 @@ pub type ReadSettings = fn(Section<'_>, Side, Dataset) -> Result<Arc<dyn Setting
 pub type EventCodec = fn() -> Result<Arc<dyn Events>>;
 
 /// A backend's entry in a program's list of backends: its name, and the functions that create its settings and codecs.
+#[derive(Debug)]
 pub struct Registration {
     /// The backend's name, which is also its `type` in the configuration.
     pub backend: Backend,

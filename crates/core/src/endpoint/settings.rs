@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::convert::columns::Columns;
 use crate::endpoint::{Registration, SinkEndpoint, SourceEndpoint};
 use crate::error::Result;
-use crate::model::{Backend, Layout, Retention, Slice};
+use crate::model::{Backend, Dataset, Layout, Retention, Slice};
 
 /// One of the two sides of a pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,8 +46,8 @@ pub struct PipelineOptions<'a> {
     pub name: &'a str,
     /// The settings of the source.
     pub source: &'a dyn Settings,
-    /// The settings of the destination.
-    pub sink: &'a dyn Settings,
+    /// The settings of the destination; `None` if the pipeline has only a backup.
+    pub sink: Option<&'a dyn Settings>,
     /// The directory for this pipeline's local state: `<state_dir>/<name>`.
     pub state_dir: PathBuf,
     /// Bytes of memory for the changes of the pipeline.
@@ -97,6 +97,15 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
     /// Whether the store holds a cluster's audit events (`layout: audit`). Then [`Settings::layout`] is raw.
     fn is_audit(&self) -> bool {
         false
+    }
+
+    /// Returns what the store holds.
+    fn dataset(&self) -> Dataset {
+        match self.layout() {
+            Layout::Cluster => Dataset::Cluster,
+            Layout::Raw if self.is_audit() => Dataset::Audit,
+            Layout::Raw => Dataset::Raw,
+        }
     }
 
     /// Returns how long the backend keeps audit events, if that is configured.

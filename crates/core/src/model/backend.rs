@@ -32,7 +32,8 @@ impl fmt::Display for Layout {
 }
 
 /// What a side holds, as its key `layout` says.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Dataset {
     /// A cluster's state.
     #[default]

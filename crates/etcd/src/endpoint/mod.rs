@@ -34,7 +34,7 @@ pub(crate) fn sink(settings: &EtcdSettings, pipeline: &PipelineOptions<'_>) -> R
 
 /// Returns the side's name in messages, and its prefix.
 fn open(settings: &EtcdSettings, pipeline: &PipelineOptions<'_>, side: Side) -> Result<(String, Prefix)> {
-    let [src, dst] = [pipeline.source, pipeline.sink].map(settings_of::<EtcdSettings>);
+    let [src, dst] = [Some(pipeline.source), pipeline.sink].map(|side| settings_of::<EtcdSettings>(side?));
     let prefix = settings.prefix.as_deref().or(src.and_then(|src| src.prefix.as_deref()));
     let missing = || Error::config("cannot open `dst`: the source topic's keys have no prefix; set `prefix` in `dst`");
     let prefix = prefix.ok_or_else(missing)?;

@@ -217,8 +217,10 @@ fn begin(last: &Entry, id: u64, now: Micros) -> Result<(Download, Writer)> {
     let failed = |error| Error::config("cannot download the backup; set TMPDIR to a folder with room").because(error);
     let (folder, mut key) = (TempDir::with_prefix("driftless-").map_err(failed)?, [0; KEY]);
     aws_lc_rs::rand::fill(&mut key).map_err(|_| Error::transient("cannot get random bytes"))?;
-    let (disk, keys): (Arc<dyn Disk>, _) = (Arc::new(Folder::own(&folder.path().join("journal"))?), Keys::new(Key::new(&key)));
-    let (writer, _) = Writer::open(Arc::clone(&disk), Options { keys: keys.clone(), ..Options::new(&last.origin.backend) })?;
+    let (disk, keys): (Arc<dyn Disk>, _) =
+        (Arc::new(Folder::own(&folder.path().join("journal"))?), Keys::new(Key::new(&key)));
+    let (writer, _) =
+        Writer::open(Arc::clone(&disk), Options { keys: keys.clone(), ..Options::new(&last.origin.backend) })?;
     let mut first = Batch::unpooled();
     first.begin(&own_partition(), Position::at("0"), Steps::Ordinal);
     first.resume_at(Position::at("0"));

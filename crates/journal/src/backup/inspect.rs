@@ -102,7 +102,8 @@ impl Repository {
             let (name, first) = (&header.object.name, *first.get_or_insert(entry.number));
             report.entries += 1;
             report.warnings.extend(header.object.has_later_versions.then(|| overwritten(name)));
-            if let Some((number, _)) = entry.previous.as_ref().filter(|_| entry.number > first && entry.previous != last)
+            if let Some((number, _)) =
+                entry.previous.as_ref().filter(|_| entry.number > first && entry.previous != last)
                 && !damaged.contains(number)
             {
                 report.damage.push(format!("{} is missing, or not what {name} continues", entry_name(*number)));

@@ -86,7 +86,10 @@ impl Serialize for Base64 {
 
 impl<'de> Deserialize<'de> for Base64 {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        base64_simd::STANDARD.decode_to_vec(<&str>::deserialize(deserializer)?).map(Self).map_err(serde::de::Error::custom)
+        base64_simd::STANDARD
+            .decode_to_vec(<&str>::deserialize(deserializer)?)
+            .map(Self)
+            .map_err(serde::de::Error::custom)
     }
 }
 

@@ -85,7 +85,8 @@ mod tests {
             let start = Start { number, index, offset: 0 };
             let new = SnapshotInfo { name: number.to_string(), time, start, ..SnapshotInfo::default() };
             let snapshot = if letter.is_uppercase() { Some(new) } else { before.unwrap().snapshot.clone() };
-            let entry = Entry { number, series, index, snapshot, written: time, complete: Some(time), ..Entry::default() };
+            let entry =
+                Entry { number, series, index, snapshot, written: time, complete: Some(time), ..Entry::default() };
             catalog.entries.insert(number, entry);
         }
         catalog

@@ -74,7 +74,10 @@ impl Repository {
 
     /// Lists the log after the name `after`, which is from [`before`].
     pub(super) fn log<'a>(&'a self, after: &'a str) -> BoxStream<'a, Result<Object>> {
-        self.store.list(LOG, after).try_filter(move |one| ready(*one.name > *after && entry_number(&one.name).is_some())).boxed()
+        self.store
+            .list(LOG, after)
+            .try_filter(move |one| ready(*one.name > *after && entry_number(&one.name).is_some()))
+            .boxed()
     }
 
     /// Reads the header of an object; `None` if the object is foreign.
@@ -182,7 +185,10 @@ impl Repository {
     }
 
     pub(super) fn empty(&self) -> Error {
-        Error::config(format!("cannot find a backup in {}; give the `uri` of `backup` as the pipeline had it", self.settings))
+        Error::config(format!(
+            "cannot find a backup in {}; give the `uri` of `backup` as the pipeline had it",
+            self.settings
+        ))
     }
 }
 

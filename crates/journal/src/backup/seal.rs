@@ -110,7 +110,8 @@ impl Keyring {
             return Ok(None);
         }
         let unknown = || Error::config("cannot read the backup: a newer version of driftless has written it; use that");
-        let manifest: Manifest = serde_json::from_slice(&body).ok().filter(|_| version == VERSION).ok_or_else(unknown)?;
+        let manifest: Manifest =
+            serde_json::from_slice(&body).ok().filter(|_| version == VERSION).ok_or_else(unknown)?;
         // age adds a tag of 16 bytes to each 64 KiB.
         let size = (head.len() - rest.len()) as u64 + manifest.size + 16 * manifest.size.div_ceil(64 << 10);
         Ok(Some((manifest, size)))

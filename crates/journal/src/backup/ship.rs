@@ -14,8 +14,8 @@ use super::format::{BrakeState, Entry, OBJECT_BYTES, Resume, SavedFile, Start};
 use super::lines::Encoder;
 use super::upload::Uploader;
 use crate::past::Pages;
-use crate::relay::blocking;
-use crate::{Disk, Fetched, Keys, Note, Reader, Snapshot, snapshots};
+use crate::relay::{Relay, blocking};
+use crate::{Fetched, Note, Reader, Snapshot, snapshots};
 
 /// LIMIT: rounds without a change after which an empty entry proves to a reader that nothing has happened.
 const IDLE_ROUNDS: u32 = 6;
@@ -25,8 +25,7 @@ const SESSION_ROUNDS: u32 = 60;
 /// Ships one journal.
 pub struct Shipper {
     uploader: Uploader,
-    disk: Arc<dyn Disk>,
-    keys: Keys,
+    relay: Arc<Relay>,
     session: Option<Box<ShipSession>>,
     /// A frame that could not be read. A new series begins with the next snapshot after it.
     damaged: Option<u64>,
@@ -43,9 +42,9 @@ struct ShipSession {
 }
 
 impl Shipper {
-    /// Creates the shipper of the journal in `disk`. Only the process that writes a journal may ship it.
-    pub fn new(uploader: Uploader, disk: Arc<dyn Disk>, keys: Keys) -> Self {
-        Self { uploader, disk, keys, session: None, damaged: None }
+    /// Creates the shipper of the journal that `relay` writes. It ships nothing before that has begun.
+    pub fn new(uploader: Uploader, relay: Arc<Relay>) -> Self {
+        Self { uploader, relay, session: None, damaged: None }
     }
 
     /// Does one round: ships what the journal has got since the last one, and `files` if they have changed. `complete`
@@ -64,7 +63,8 @@ impl Shipper {
             None => Box::pin(self.connect()).await?,
             open => open,
         };
-        let (Some(mut session), through) = (session, Reader::settled(&*self.disk)) else { return Ok(None) };
+        let Some(mut session) = session else { return Ok(None) };
+        let through = Reader::settled(&*session.reader.disk);
         loop {
             if std::mem::take(&mut session.resume.is_at_gap) {
                 session.entry = self.uploader.new_series();
@@ -72,15 +72,20 @@ impl Shipper {
             }
             let (encoder, number) = (Encoder::new(self.uploader.items.clone()), self.uploader.next_number());
             let chunk;
-            (chunk, session) = blocking("read the journal", move || Ok((session.read(encoder, number, through), session))).await?;
-            let Chunk { mut encoder, snapshot, is_last } = chunk.inspect_err(|_| self.damaged = Some(session.reader.needs()))?;
+            (chunk, session) =
+                blocking("read the journal", move || Ok((session.read(encoder, number, through), session))).await?;
+            let Chunk { mut encoder, snapshot, is_last } =
+                chunk.inspect_err(|_| self.damaged = Some(session.reader.needs()))?;
             let hold = session.entry.brake.hold.clone();
             session.entry.latest = encoder.latest;
             if let Some((snapshot, start)) = snapshot {
                 Box::pin(self.snapshot(&mut session, snapshot, start)).await?;
             }
             let ShipSession { entry, resume, files: shipped, rounds, .. } = &mut *session;
-            files.iter().filter(|file| snapshot.is_some() || !shipped.contains(file)).for_each(|file| encoder.file(file));
+            files
+                .iter()
+                .filter(|file| snapshot.is_some() || !shipped.contains(file))
+                .for_each(|file| encoder.file(file));
             files.clone_into(shipped);
             brake(&mut entry.brake);
             let proven = complete.filter(|_| is_last && entry.snapshot.is_some());
@@ -95,14 +100,19 @@ impl Shipper {
             if is_last {
                 *rounds += 1;
                 let session = self.session.insert(session);
-                return if session.resume.is_refused { Err(self.uploader.refusal()) } else { Ok(session.entry.complete) };
+                return if session.resume.is_refused {
+                    Err(self.uploader.refusal())
+                } else {
+                    Ok(session.entry.complete)
+                };
             }
         }
     }
 
     /// Continues this journal's series, or else begins one with its newest snapshot. `None` if it has no snapshot.
     async fn connect(&mut self) -> Result<Option<Box<ShipSession>>> {
-        let (disk, keys) = (Arc::clone(&self.disk), self.keys.clone());
+        let Some(journal) = self.relay.journal() else { return Ok(None) };
+        let (disk, keys) = journal.clone();
         let newest = blocking("read the journal", move || Ok(snapshots(&disk, &keys)?.pop())).await?;
         let Some(Snapshot { began, .. }) = newest else { return Ok(None) };
         let (mut recent, parts) = self.uploader.connect().await?;
@@ -111,7 +121,7 @@ impl Shipper {
             let is_listed = |own: &super::SnapshotInfo| parts.get(&own.name).is_some_and(|all| all.len() >= own.parts);
             seen.insert(entry.series.clone()) && entry.snapshot.iter().all(is_listed) && !skips_damage
         });
-        let (disk, keys, first) = (Arc::clone(&self.disk), self.keys.clone(), self.uploader.new_series());
+        let ((disk, keys), first) = (journal, self.uploader.new_series());
         let recipients = self.uploader.repository.keys.digest();
         blocking("read the journal", move || {
             let at = |frame| Reader::at_sequence(Arc::clone(&disk), keys.clone(), frame);
@@ -133,7 +143,7 @@ impl Shipper {
 
     /// Ships a snapshot of the journal, and names it in the next entry.
     async fn snapshot(&mut self, session: &mut ShipSession, snapshot: Snapshot, start: Start) -> Result<()> {
-        let (disk, keys) = (Arc::clone(&self.disk), self.keys.clone());
+        let (disk, keys) = (Arc::clone(&session.reader.disk), session.reader.keys.clone());
         let pages = blocking("read the journal", move || Pages::open(&disk, &keys, snapshot, &[])).await;
         if pages.as_ref().is_err_and(|error| matches!(error.fault(), Fault::Corrupt | Fault::PositionLost)) {
             self.damaged = Some(snapshot.began);

@@ -13,7 +13,9 @@ use jiff::Timestamp;
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
-use super::format::{Entry, OBJECT_BYTES, Origin, SavedFile, SnapshotInfo, Start, entry_name, part_name, snapshot_name};
+use super::format::{
+    Entry, OBJECT_BYTES, Origin, SavedFile, SnapshotInfo, Start, entry_name, part_name, snapshot_name,
+};
 use super::lines::{Encoder, Items};
 use super::repository::{Logged, OBJECTS, Parts, Repository};
 use super::seal::hash;
@@ -34,16 +36,18 @@ impl Uploader {
         Self { repository, items, origin, head: None }
     }
 
-    /// Backs up `files` and the rows that `store` has now, as a series of their own. Needs no journal.
+    /// Backs up `files` and the rows that `store` has now, as a series of their own. Needs no journal. Set
+    /// `ends_hold` if `store` is a promoted replica: the operator has then decided.
     ///
     /// # Errors
     /// Config, if the backup holds another cluster or is for other keys. Those of the store and of the bucket.
-    pub async fn back_up(&mut self, store: &dyn Store, files: &[SavedFile]) -> Result<SnapshotInfo> {
+    pub async fn back_up(&mut self, store: &dyn Store, files: &[SavedFile], ends_hold: bool) -> Result<SnapshotInfo> {
         self.connect().await?;
         let time = Timestamp::now();
         store.begin().await?;
         let frozen = store.frozen().await?;
         let mut entry = self.new_series();
+        entry.brake.hold.take_if(|_| ends_hold);
         let mut cluster = None;
         if let (Some(key), Some(table)) = (self.identity_key(), store.tables().await?.first()) {
             cluster = store.get(table, &[key], Batch::unpooled()).await?.rows().find_map(|row| self.cluster_in(row));
@@ -116,7 +120,8 @@ impl Uploader {
 
     /// Writes one part. Returns its number of items, and its bytes.
     async fn part(&self, name: String, pages: Vec<Batch>) -> Result<(u64, u64)> {
-        let (keys, mut encoder, own) = (Arc::clone(&self.repository.keys), Encoder::new(self.items.clone()), name.clone());
+        let (keys, mut encoder, own) =
+            (Arc::clone(&self.repository.keys), Encoder::new(self.items.clone()), name.clone());
         let (items, object) = blocking("write a backup", move || {
             pages.into_iter().for_each(|page| encoder.page(&page));
             Ok((encoder.rows, keys.seal(&own, None, &encoder.lines)?))
@@ -147,7 +152,8 @@ impl Uploader {
             entry.cluster = entry.cluster.or_else(|| self.head.as_ref()?.0.cluster.clone());
             entry.written = Timestamp::now();
             let (keys, own, lines) = (Arc::clone(&self.repository.keys), entry.clone(), Arc::clone(&lines));
-            let object = blocking("write a backup", move || keys.seal(&entry_name(own.number), Some(own), &lines)).await?;
+            let object =
+                blocking("write a backup", move || keys.seal(&entry_name(own.number), Some(own), &lines)).await?;
             let (name, hash) = (entry_name(entry.number), hash(&object));
             if self.create(&name, object).await? {
                 self.head = Some((entry, hash));
@@ -164,7 +170,10 @@ impl Uploader {
                         return is_same.then_some(()).ok_or_else(conflict);
                     }
                 }
-                _ => tracing::warn!(name, "skipping a foreign or damaged object in the backup; find out who writes there"),
+                _ => tracing::warn!(
+                    name,
+                    "skipping a foreign or damaged object in the backup; find out who writes there"
+                ),
             }
             entry.number += 1;
         }

@@ -54,7 +54,7 @@ impl Relay {
         let mut gap = None;
         if !reached.is_empty() {
             let joined = match is_short {
-                false if matches!(requester, Requester::Pin { .. }) && self.was_lost() => {
+                false if sink.is_none() && self.was_lost() => {
                     Err(Error::position_lost("the source no longer has the changes after the journal's end"))
                 }
                 false => self.follow(&reached).await,

@@ -128,7 +128,10 @@ impl Drop for Running {
 }
 
 /// Runs `work`, which waits for the disk, on a thread where it blocks no other task. `attempt` says what it does.
-async fn blocking<T: Send + 'static>(attempt: &str, work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+pub(crate) async fn blocking<T: Send + 'static>(
+    attempt: &str,
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
     let ended = tokio::task::spawn_blocking(work).await;
     ended.map_err(|_| Error::bug(format!("cannot {attempt}: the task has panicked")))?
 }
@@ -163,6 +166,22 @@ impl Relay {
     pub async fn capture(self: &Arc<Self>) -> Result<Infallible> {
         let hub = self.ensure(Requester::Journal).await?;
         hub.wait(|_| None).await
+    }
+
+    /// Waits until the journal durably has every change that the source has now.
+    ///
+    /// # Errors
+    /// If no capture runs, or the source fails.
+    pub async fn caught_up(&self) -> Result<()> {
+        let idle = || Error::transient("cannot catch up with the source: its stream is not open");
+        let hub = self.last_hub().clone().filter(|hub| !hub.has_ended()).ok_or_else(idle)?;
+        let head = tokio::select! { head = self.source.head() => head?, () = hub.wait_for_end() => return Err(idle()) };
+        if head.is_empty() { Err(idle()) } else { hub.reach(&head).await }
+    }
+
+    /// Returns the journal and its keys, once this process writes it.
+    pub(crate) fn journal(&self) -> Option<(Arc<dyn Disk>, Keys)> {
+        Some((Arc::clone(self.disk.get()?), self.settings.keys.clone()))
     }
 
     /// Stops the capture, and waits until the journal is durable. If the disk is full, the journal may lack the last

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::convert::columns::ItemColumns;
-use driftless_core::endpoint::{Inspect, PipelineOptions, SinkEndpoint, SourceEndpoint, TopicReader, TopicWriter};
+use driftless_core::endpoint::{
+    Inspect, PipelineOptions, Settings, SinkEndpoint, SourceEndpoint, TopicReader, TopicWriter,
+};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Assignment, Finding, Layout, Micros, Slice};
 use driftless_core::source::Fut;
@@ -31,7 +33,7 @@ pub(crate) fn source(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>) -
     let slice = settings.slice.ok_or_else(|| Error::bug("cannot read a topic: no partition is chosen"))?;
     let (place, topic) = open(settings, pipeline)?;
     let index = Arc::new(Index::new(&topic, Some(slice.index), pipeline.state_dir.clone()));
-    let contents = sink::contents(topic.options.layout, pipeline.sink.backend());
+    let contents = sink::contents(topic.options.layout, destination(pipeline)?.backend());
     let partition = Arc::new(Partition { topic: Arc::clone(&topic), index: slice.index, contents });
     let source =
         KafkaSource { partition: Arc::clone(&partition), index: Arc::clone(&index), prefetch: pipeline.memory / 8 };
@@ -58,12 +60,17 @@ pub(crate) fn sink(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>) -> 
     })
 }
 
+fn destination<'a>(pipeline: &PipelineOptions<'a>) -> Result<&'a dyn Settings> {
+    pipeline.sink.ok_or_else(|| Error::config("cannot read a topic without a destination; add `dst`"))
+}
+
 /// Returns the side's name in messages, and its topic.
 fn open(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>) -> Result<(String, Arc<Topic>)> {
     let (topic, options) = (Arc::clone(&settings.topic), &settings.topic.options);
     // The default group's name includes the destination. Two destinations in one group would each get only some of the
     // partitions.
-    let destination = serde_json::json!([pipeline.sink.backend().0, pipeline.sink.storage()]).to_string();
+    let destination =
+        serde_json::json!([destination(pipeline)?.backend().0, destination(pipeline)?.storage()]).to_string();
     let destination = uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, destination.as_bytes()).as_fields().0;
     topic.open(&format!("{}.{destination:08x}", Slice::pipeline(pipeline.name)))?;
     Ok((format!("kafka {} {}", options.connection.brokers, options.topic), topic))

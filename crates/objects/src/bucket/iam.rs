@@ -13,6 +13,8 @@ pub enum User {
     Reader,
     /// driftless, when the bucket is its destination.
     Writer,
+    /// driftless, when it ships a backup there.
+    Shipper,
     /// An auth server that uses the bucket after a promotion. Its permissions come from the section "S3" in Teleport's
     /// reference of storage backends.
     AuthServer,
@@ -27,6 +29,7 @@ pub fn policy(side: &Settings, user: User) -> Option<Value> {
     let Location::S3(bucket) = &side.location else { return None };
     let (of_bucket, of_objects): (&[&str], &[&str]) = match user {
         User::Reader => (&[], &[]),
+        User::Shipper => (&["GetBucketObjectLockConfiguration"], &["PutObject"]),
         User::Writer => {
             (&["CreateBucket", "GetBucketVersioning", "PutBucketVersioning"], &["PutObject", "AbortMultipartUpload"])
         }
@@ -57,6 +60,35 @@ pub fn policy(side: &Settings, user: User) -> Option<Value> {
         statements.push(statement);
     }
     Some(json!({"Version": "2012-10-17", "Statement": statements}))
+}
+
+/// Returns the commands after which nobody can delete a new object of an S3 bucket for 30 days.
+pub(super) fn lock(bucket: &str) -> [String; 2] {
+    let rule =
+        json!({"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 30}}});
+    [
+        format!("aws s3api put-bucket-versioning --bucket {bucket} --versioning-configuration Status=Enabled"),
+        format!("aws s3api put-object-lock-configuration --bucket {bucket} --object-lock-configuration '{rule}'"),
+    ]
+}
+
+/// Returns what the writer of a backup must be allowed, and the commands that lock its bucket for 30 days.
+pub fn protection(side: &Settings) -> Option<(String, [String; 2])> {
+    Some(match &side.location {
+        Location::Folder(_) => return None,
+        Location::S3(S3 { bucket, .. }) => (policy(side, User::Shipper)?.to_string(), lock(bucket)),
+        Location::Gcs { bucket, .. } => (
+            "roles/storage.objectCreator and roles/storage.objectViewer".to_owned(),
+            ["--retention-period=30d", "--lock-retention-period"]
+                .map(|option| format!("gcloud storage buckets update gs://{bucket} {option}")),
+        ),
+        Location::Azure { account, container, .. } => (
+            "a role with the data actions blobs/read and blobs/write".to_owned(),
+            ["create --period 30", "lock --if-match ETAG"].map(|verb| {
+                format!("az storage container immutability-policy {verb} --account-name {account} -c {container}")
+            }),
+        ),
+    })
 }
 
 /// Returns a note that suggests S3's own replication instead of driftless, with the command that sets it up. Returns

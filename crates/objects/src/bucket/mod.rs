@@ -268,6 +268,7 @@ impl Objects for Bucket {
                 (true, Some(s3)) if self.settings.layout == Layout::Recordings => {
                     Vec::from_iter(s3.unversioned().await)
                 }
+                (true, Some(s3)) if self.settings.layout == Layout::Backup => Vec::from_iter(s3.unlocked().await),
                 (true, _) => Vec::new(),
             })
         })

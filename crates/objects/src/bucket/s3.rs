@@ -261,6 +261,14 @@ impl Requests {
         Ok(())
     }
 
+    /// Returns a warning unless the bucket is known to lock new objects.
+    pub(super) async fn unlocked(&self) -> Option<Finding> {
+        let answer = self.send("read the object lock", Method::GET, &[("object-lock", "")], "").await;
+        let what = format!("bucket {} shows no default retention, so an intruder could delete the backup", self.bucket);
+        let is_locked = answer.is_ok_and(|answer| answer.contains("<Mode>"));
+        (!is_locked).then(|| Finding::warning(what, super::iam::lock(&self.bucket).join(" && ")))
+    }
+
     /// Returns a warning if versioning is off. Returns `None` if it is on, or if the request fails.
     pub(super) async fn unversioned(&self) -> Option<Finding> {
         let answer = self.send("read the versioning", Method::GET, &[("versioning", "")], "").await.ok()?;

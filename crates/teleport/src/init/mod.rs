@@ -3,6 +3,7 @@
 //! Only this file reads files. `cluster` and `helm` find the stores of a cluster, `plan` gives each store a
 //! destination, and `text` writes the YAML. A password goes only into a file with mode 0600, never into a message.
 
+mod backup;
 pub(crate) mod cluster;
 mod helm;
 pub(crate) mod keys;
@@ -22,7 +23,9 @@ use driftless_core::error::{Error, Result};
 use driftless_core::yaml::expand::read_text;
 use plan::{Pipeline, Plan, To};
 
+pub use self::backup::BackupRequest;
 pub use self::store::{ACTIVE_ACTIVE, NEW_TABLE};
+pub use self::text::side_of;
 
 /// The format of a file that describes a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +52,8 @@ pub struct Request<'a> {
     pub output: Option<&'a Path>,
     /// The container image of driftless, with which the standby's Helm values run `gate`.
     pub gate_image: Option<&'a str>,
+    /// Where to back up the cluster's state.
+    pub backup: Option<BackupRequest<'a>>,
 }
 
 /// The result of `init`.
@@ -59,6 +64,8 @@ pub struct Written {
     pub standby: Option<(PathBuf, String)>,
     /// The names of its pipelines.
     pub pipelines: Vec<String>,
+    /// The files that its backup has.
+    pub files: Vec<PathBuf>,
     /// Each backend that is not copied, and each setting that the operator must look at.
     pub warnings: Vec<String>,
 }
@@ -79,7 +86,11 @@ pub fn configuration(request: &Request<'_>, may_enable_streams: impl FnOnce() ->
         ));
     }
     let enable_streams = plan.pipelines.iter().any(Pipeline::needs_stream) && may_enable_streams()?;
-    let mut written = text::write(&plan, request, enable_streams);
+    let (files, unread) = if request.backup.is_some() { files(file, &cluster) } else { Default::default() };
+    let mut written = text::write(&plan, request, enable_streams, files);
+    written
+        .warnings
+        .extend(unread.iter().map(|file| format!("{} is not backed up: you cannot read it", file.display())));
     if !cluster.config["teleport"]["storage"]["audit_retention_period"].is_null() {
         written.warnings.push("Teleport ignores `audit_retention_period`; its key is `retention_period`".to_owned());
     }
@@ -100,6 +111,16 @@ pub fn configuration(request: &Request<'_>, may_enable_streams: impl FnOnce() ->
             .push("with `-o FILE`, `init` also writes the configuration of the standby's auth servers".to_owned());
     }
     Ok(written)
+}
+
+/// Returns the files of a cluster that this user can read on this machine, and the others that exist here.
+fn files(input: &Path, cluster: &Cluster) -> (Vec<PathBuf>, Vec<PathBuf>) {
+    // The paths in a chart are those of its pods.
+    let mut all = if cluster.chart.is_none() { backup::candidates(&cluster.config) } else { Default::default() };
+    all.extend(input.canonicalize());
+    all.into_iter()
+        .filter(|file| file.is_absolute() && file.is_file())
+        .partition(|file| std::fs::File::open(file).is_ok())
 }
 
 fn read(file: &Path, format: Option<Input>) -> Result<(Cluster, String)> {

@@ -20,6 +20,8 @@ pub(super) enum To {
 /// The pipelines of the new configuration. There is at least one.
 #[derive(Default)]
 pub(super) struct Plan {
+    /// The store of the state, if that has a backup and no replica.
+    pub(super) backed_up: Option<Store>,
     pub(super) pipelines: Vec<Pipeline>,
     /// One sentence for each store that no pipeline copies.
     pub(super) not_copied: Vec<String>,
@@ -89,6 +91,12 @@ impl Plan {
         let state = request.to_state.map(|uri| option(Part::State, uri)).transpose()?;
         let state = state.map(|dst| inherit(dst, &cluster.state)).or(standby.map(|standby| standby.state.clone()));
         plan.add("state", Part::State, "teleport", &cluster.state, state);
+        if request.backup.is_some() && plan.pipelines.is_empty() {
+            if let Store::Unsupported(name) = &cluster.state {
+                return Err(Error::config(format!("cannot use `--backup-to`: driftless cannot read {name}")));
+            }
+            plan.backed_up = Some(cluster.state.clone());
+        }
 
         let audit = request.to_audit.iter().map(|uri| option(Part::Audit, uri)).collect::<Result<_>>()?;
         plan.add_audit(&cluster.audit, audit, standby.map(|standby| standby.audit.clone()).unwrap_or_default())?;
@@ -98,7 +106,7 @@ impl Plan {
         plan.add("recordings", Part::Recordings, "recordings", &cluster.recordings, recordings);
 
         plan.pipelines.iter().try_for_each(Pipeline::check_login)?;
-        if plan.pipelines.is_empty() {
+        if plan.pipelines.is_empty() && plan.backed_up.is_none() {
             return Err(Error::config(format!("cannot write a configuration: {}", plan.not_copied.join("; "))));
         }
         Ok(plan)

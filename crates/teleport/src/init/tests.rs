@@ -32,6 +32,7 @@ fn try_init(cluster: &str, to: &str, options: &[(&str, &str)]) -> Result<Written
     let values = |name| options.iter().filter(move |(option, _)| *option == name).map(|(_, value)| *value);
     let to_audit: Vec<String> = values("audit").map(str::to_owned).collect();
     let request = Request {
+        backup: None,
         input: (Input::HelmValues, Path::new("in\nput")),
         to: None,
         to_state: values("state").next(),
@@ -46,7 +47,7 @@ fn try_init(cluster: &str, to: &str, options: &[(&str, &str)]) -> Result<Written
         to => Some(destination(to)?),
     };
     let plan = Plan::new(&Cluster::parse("input", cluster, None)?, to.as_ref(), &request)?;
-    Ok(text::write(&plan, &request, values("streams").next().is_some()))
+    Ok(text::write(&plan, &request, values("streams", Vec::new()).next().is_some()))
 }
 
 /// Returns each pipeline of a configuration as a map.

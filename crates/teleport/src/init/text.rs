@@ -3,16 +3,17 @@
 //! No input can change the structure of the file: keys come from fixed lists, values are quoted, `${` is escaped, and
 //! comments lose their line breaks.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use driftless_core::model::is_loopback;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Dataset, is_loopback};
 use driftless_core::yaml::tree::{Node, Value};
 use driftless_core::yaml::write::{is_unprintable, line};
 
 use crate::init::keys::Keys;
 use crate::init::plan::{Pipeline, Plan};
 use crate::init::store::{NEW_TABLE, Part, RETENTION, Store};
-use crate::init::{Request, Written};
+use crate::init::{BackupRequest, Request, Written};
 
 /// The keys that driftless needs to reach a store, for each type. All other keys matter only to Teleport.
 const DYNAMODB: &[&str] = &[
@@ -48,7 +49,7 @@ const NO_STREAM: &str = "`run` needs a stream on the source table, which Telepor
                          none, add `manage: { stream: true }` to this pipeline, as `--enable-streams` does";
 
 /// Returns the configuration, and its warnings.
-pub(super) fn write(plan: &Plan, request: &Request<'_>, enable_streams: bool) -> Written {
+pub(super) fn write(plan: &Plan, request: &Request<'_>, enable_streams: bool, files: Vec<PathBuf>) -> Written {
     let mut warnings = plan.not_copied.clone();
     let mut text = comment("", &format!("Written by `driftless init` from {}.", request.input.1.display()));
     text.extend(warnings.iter().map(|warning| format!("#\n{}", comment("", warning))));
@@ -57,6 +58,11 @@ pub(super) fn write(plan: &Plan, request: &Request<'_>, enable_streams: bool) ->
     text += "\n# Journals and local state. A path is relative to this file. Under systemd, use /var/lib/driftless.\n";
     text += if is_service { "state_dir: /var/lib/driftless\n" } else { "state_dir: driftless-state\n" };
     text += "\npipelines:";
+    let backup = request.backup.as_ref().map(|request| backup(request, &files)).unwrap_or_default();
+    if let Some(src) = &plan.backed_up {
+        text += &format!("\n  - name: state\n{}{backup}", section("src", &keys(src, &[])));
+        warnings.extend(advice("src", src));
+    }
     let announcer = plan.pipelines.iter().find(|pipeline| matches!(pipeline.layout, "audit" | "audit_log"));
     for pipeline in &plan.pipelines {
         let Pipeline { name, part, src, dst, .. } = pipeline;
@@ -67,10 +73,8 @@ pub(super) fn write(plan: &Plan, request: &Request<'_>, enable_streams: bool) ->
         text += &format!("\n  # Copies {what} from {} to {}.\n", src.name(), dst.name());
         text.extend(notes.iter().map(|note| comment("  ", &format!("note: {note}"))));
         text += &format!("  - name: {name}\n");
-        for (side, keys) in sides(pipeline) {
-            text += &format!("    {side}:\n");
-            text.extend(keys.iter().map(|(key, value)| format!("      {}", line(key, &literal(value)))));
-        }
+        text.extend(sides(pipeline).map(|(side, keys)| section(side, &keys)));
+        text.extend((*part == Part::State).then_some(&*backup));
         if pipeline.needs_stream() && enable_streams {
             text += "    # Lets `run` turn on the stream of the source table.\n    manage: { stream: true }\n";
         }
@@ -82,9 +86,46 @@ pub(super) fn write(plan: &Plan, request: &Request<'_>, enable_streams: bool) ->
     Written {
         text,
         standby: None,
-        pipelines: plan.pipelines.iter().map(|pipeline| pipeline.name.clone()).collect(),
+        pipelines: plan
+            .backed_up
+            .iter()
+            .map(|_| "state".to_owned())
+            .chain(plan.pipelines.iter().map(|one| one.name.clone()))
+            .collect(),
+        files,
         warnings,
     }
+}
+
+/// Returns a section of a pipeline.
+fn section(name: &str, keys: &Keys) -> String {
+    keys.iter().fold(format!("    {name}:\n"), |text, (key, value)| text + "      " + &line(key, &literal(value)))
+}
+
+fn backup(BackupRequest { uri, recipient }: &BackupRequest<'_>, files: &[PathBuf]) -> String {
+    let keys = Keys::default().set_text("uri", *uri).set_texts("recipients", [(*recipient).to_owned()]);
+    let keys = keys.set_texts("files", files.iter().map(|file| file.display().to_string()));
+    comment("    ", "Keep the recipient secret: it cannot read the backup, but it can add to it.")
+        + &section("backup", &keys)
+}
+
+/// Returns the section `dst` for the URI of a backend that holds `dataset`. It may have a password.
+///
+/// # Errors
+/// Config, if the URI names no backend.
+pub fn side_of(uri: &str, dataset: Dataset) -> Result<String> {
+    let store = Store::parse(Part::State, uri, &Keys::default())?;
+    if matches!(store, Store::Unsupported(_)) {
+        return Err(Error::config(
+            "it must be sqlite:///DIR, postgresql://…, dynamodb://TABLE?region=… or etcd://HOST/PREFIX",
+        ));
+    }
+    let layout = match dataset {
+        Dataset::Cluster => "teleport",
+        Dataset::Audit => "audit",
+        Dataset::Raw => "raw",
+    };
+    Ok(section("dst", &keys(&store, NEW_TABLE).set_text("layout", layout)))
 }
 
 /// Returns the section that names the standby's `file`.
@@ -101,7 +142,8 @@ pub(super) fn has_password(plan: &Plan) -> bool {
         let user = text.split_once("://").and_then(|(_, rest)| rest.rsplit_once('@'));
         text.contains("password") || user.is_some_and(|(user, _)| user.contains(':'))
     };
-    plan.pipelines.iter().flat_map(sides).any(|(_, keys)| {
+    let backed_up = plan.backed_up.iter().map(|src| ("src", keys(src, &[])));
+    plan.pipelines.iter().flat_map(sides).chain(backed_up).any(|(_, keys)| {
         let mut texts = ["conn_string", "change_feed_conn_string"].into_iter().filter_map(|key| keys.str(key));
         keys.has("secret_key") || texts.any(is_secret)
     })
@@ -111,19 +153,24 @@ pub(super) fn has_password(plan: &Plan) -> bool {
 fn sides(pipeline: &Pipeline) -> [(&'static str, Keys); 2] {
     [("src", &pipeline.src, &[][..]), ("dst", &pipeline.dst, NEW_TABLE)].map(|(side, store, new_table)| {
         let retention = if pipeline.part == Part::Audit { &[RETENTION][..] } else { &[] };
-        let (backend, keys) = match store {
-            Store::DynamoDb(keys) => ("dynamodb", with_scheme(keys).only(&[DYNAMODB, new_table, retention].concat())),
-            Store::Postgres(keys) => ("postgresql", keys.only(&[POSTGRES, retention].concat())),
-            Store::Etcd(keys) => ("etcd", keys.only(ETCD)),
-            Store::Sqlite(keys) => ("sqlite", keys.only(SQLITE)),
-            Store::Objects(uri) => ("objects", Keys::default().set_text("uri", uri.to_string())),
-            Store::Athena { .. } | Store::Unsupported(_) => unreachable!("a plan copies only databases and objects"),
-        };
-
-        let head = Keys::default().set_text("type", backend);
+        let keys = keys(store, &[new_table, retention].concat());
+        let head = keys.only(&["type"]);
         let head = if pipeline.part == Part::State { head } else { head.set_text("layout", pipeline.layout) };
         (side, head.merge(keys))
     })
+}
+
+/// Returns the keys that reach a store, and those of `more` that a table has.
+fn keys(store: &Store, more: &[&str]) -> Keys {
+    let (backend, keys) = match store {
+        Store::DynamoDb(keys) => ("dynamodb", with_scheme(keys).only(&[DYNAMODB, more].concat())),
+        Store::Postgres(keys) => ("postgresql", keys.only(&[POSTGRES, more].concat())),
+        Store::Etcd(keys) => ("etcd", keys.only(ETCD)),
+        Store::Sqlite(keys) => ("sqlite", keys.only(SQLITE)),
+        Store::Objects(uri) => ("objects", Keys::default().set_text("uri", uri.to_string())),
+        Store::Athena { .. } | Store::Unsupported(_) => unreachable!("a plan copies only databases and objects"),
+    };
+    Keys::default().set_text("type", backend).merge(keys)
 }
 
 /// Adapts `endpoint` to driftless, which is stricter than Teleport. Adds `https://` if the endpoint has no scheme. Sets

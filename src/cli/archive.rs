@@ -1,0 +1,110 @@
+//! Opens the history that `restore`, `replay`, `history` and `show` read: journals, or a backup.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Layout, Slice, commit_time};
+use driftless_core::yaml::expand::read_text;
+use driftless_journal::backup::{Download, Keyring, Window};
+use jiff::Timestamp;
+use tempfile::TempDir;
+
+use crate::cli::args::{ArchiveArgs, Target};
+use crate::config::{self, AnyPipeline, Backup, Config, Pipeline};
+use crate::ops::backup::read;
+use crate::ops::journal::Bound;
+use crate::ops::shared::Log;
+
+/// What the options of such a command name.
+pub(super) struct Archive {
+    /// Without a file, it has no pipeline.
+    pub config: Config,
+    /// The backup of `--from`.
+    from: Option<Backup>,
+    has_identity: bool,
+    /// Without a file, this is `state_dir`.
+    _state: Option<TempDir>,
+}
+
+/// Reads the file of `--identity`. Call it before the process changes its user.
+pub(super) fn identity(file: Option<&Path>) -> Result<Option<Keyring>> {
+    let Some(file) = file else { return Ok(None) };
+    // The user may have given the key itself, so the error does not repeat the argument.
+    let failed = |why: &str| Error::config(format!("cannot read the file of `--identity`: {why}"));
+    let keys = Keyring::of_identities(&read_text(file).map_err(|why| failed(&why.to_string()))?);
+    keys.map(Some).ok_or_else(|| failed("it has no line with a valid key, AGE-SECRET-KEY-1…"))
+}
+
+impl Archive {
+    /// Reads the identity, and the configuration with `load`.
+    pub(super) fn load(args: &ArchiveArgs, load: impl FnOnce(&Target) -> Result<Config>) -> Result<Self> {
+        let keys = identity(args.identity.as_deref())?;
+        let from = args.from.as_ref().zip(keys.clone()).map(|(uri, keys)| Backup::new(uri, keys)).transpose()?;
+        let (mut config, _state) = match args.config.clone() {
+            Some(config) => (load(&Target { config, pipelines: args.pipelines.clone() })?, None),
+            None => {
+                let failed = |error| Error::config("cannot create a temporary folder; set TMPDIR").because(error);
+                let state = TempDir::with_prefix("driftless-").map_err(failed)?;
+                (Config { state_dir: state.path().join("state"), ..config::empty()? }, Some(state))
+            }
+        };
+        if let (Some(keys), None) = (&keys, &from) {
+            config.read_backups_with(keys)?;
+        }
+        Ok(Self { config, from, has_identity: keys.is_some(), _state })
+    }
+
+    /// Returns the backup of `--from`, or those of the configuration.
+    pub(super) fn backups(&self) -> Result<Vec<Backup>> {
+        Ok(match &self.from {
+            Some(backup) => vec![backup.clone()],
+            None => crate::ops::backup::configured(&self.config)?.into_iter().map(|(_, backup)| backup).collect(),
+        })
+    }
+
+    /// Returns the one backup to read; `None` if the command reads journals.
+    pub(super) fn backup(&self) -> Result<Option<Backup>> {
+        if self.from.is_some() || !self.has_identity {
+            return Ok(self.from.clone());
+        }
+        Ok(self.one_source()?.pop().and_then(|pipeline| pipeline.backup))
+    }
+
+    /// Returns the pipelines of one source: one, or one for each partition of a topic. Prefers those of a cluster's
+    /// state, and then those with a journal.
+    pub(super) fn one_source(&self) -> Result<Vec<AnyPipeline>> {
+        let rank = |one: &AnyPipeline| {
+            (self.has_identity && one.backup.is_some(), one.src.layout() == Layout::Cluster, one.is_journaled())
+        };
+        let best = self.config.sources().map(|one| rank(&one)).max();
+        let mut chosen: Vec<_> = self.config.sources().filter(|one| Some(rank(one)) == best).collect();
+        chosen.sort_by(|one, other| one.reader.cmp(&other.reader));
+        chosen.dedup_by(|one, other| one.reader == other.reader);
+        let mut names: Vec<_> = chosen.iter().map(|one| Slice::pipeline(&one.name)).collect();
+        names.dedup();
+        if names.len() > 1 {
+            let names = names.join(" or -p ");
+            return Err(Error::config(format!("cannot read the history of several sources at once; add -p {names}")));
+        }
+        Ok(chosen)
+    }
+
+    /// Returns the pipeline that reads `download`, with the destination and the filters of the configuration.
+    pub(super) fn reader_of(&self, download: Arc<Download>) -> Result<(AnyPipeline, Log)> {
+        let (origin, configured) = (&download.last.origin, self.one_source()?.pop());
+        let src = read::source(origin, configured.as_ref().map(|one| &one.src))?;
+        let pipeline = configured.unwrap_or_else(|| Pipeline::with_defaults(&origin.pipeline, Arc::clone(&src), None));
+        Ok((Pipeline { src, ..pipeline }, download.into()))
+    }
+}
+
+/// Returns the period of a backup that two bounds need.
+pub(super) fn window(since: Option<&Bound>, until: Option<&Bound>) -> Result<Window> {
+    let time = |bound: Option<&Bound>| match bound {
+        None | Some(Bound::End) => Ok(None),
+        Some(Bound::Time(time)) => Ok(commit_time(*time).or(Some(Timestamp::UNIX_EPOCH))),
+        Some(Bound::Position(..)) => Err(Error::config("cannot find a position in a backup; give a time")),
+    };
+    Ok(Window { since: time(since)?, until: time(until)? })
+}

@@ -1,0 +1,108 @@
+//! Backups: `backup` and `check` here; what `run` does in `ship` and `capture`; and reading them in `read`.
+
+pub(super) mod capture;
+pub(crate) mod files;
+pub(crate) mod read;
+pub(super) mod ship;
+
+use driftless_core::convert::Largest;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Finding, Layout};
+use driftless_core::telemetry::waits::waiting;
+use driftless_journal::backup::{Items, Origin, Repository, SnapshotInfo, Uploader};
+use driftless_teleport::filter::classes::{self, Class};
+
+use crate::config::{AnyPipeline, Backup, Config, Threshold};
+use crate::ops::direction;
+use crate::registry::{codec, converter};
+
+impl Backup {
+    /// Opens the backup. Connects to nothing.
+    pub(crate) fn open(&self) -> Result<Repository> {
+        Repository::open(self.location.clone(), self.keys.clone())
+    }
+}
+
+/// Returns the pipelines that have a backup.
+///
+/// # Errors
+/// Config, if there is none.
+pub(crate) fn configured(config: &Config) -> Result<Vec<(AnyPipeline, Backup)>> {
+    let all: Vec<_> = config.sources().filter_map(|one| Some((one.clone(), one.backup?))).collect();
+    let none =
+        "cannot find a backup: no chosen pipeline has the key `backup`; `driftless init --backup-to URI` writes it";
+    if all.is_empty() { Err(Error::config(none)) } else { Ok(all) }
+}
+
+fn uploader(pipeline: &AnyPipeline, backup: &Backup) -> Result<Uploader> {
+    let (src, own) = (&*pipeline.src, pipeline.src.registration());
+    // Only the appliers of a topic have a brake, so a restore must judge these changes itself.
+    let fills_topic = src.layout() == Layout::Cluster && pipeline.dst.as_ref().is_some_and(|dst| dst.is_topic());
+    let origin = Origin {
+        pipeline: if pipeline.is_reversed { direction::back_name(&pipeline.name) } else { pipeline.name.clone() },
+        backend: src.backend().to_string(),
+        dataset: src.dataset(),
+        threshold: pipeline
+            .brake
+            .or(fills_topic.then(Threshold::default))
+            .map(|brake| (brake.percent, brake.min_items)),
+    };
+    let items = match src.layout() {
+        Layout::Raw => None,
+        Layout::Cluster => Some(Items {
+            codec: codec(src)?,
+            converter: converter(own, own, Layout::Cluster, &Largest::default())?,
+            is_heartbeat: |key| classes::of(key).is_some_and(|found| found.class == Class::Presence),
+        }),
+    };
+    Ok(Uploader::new(backup.open()?, origin, items))
+}
+
+/// A backup that was made on demand.
+pub(crate) struct BackedUp {
+    /// The backend that was read.
+    pub source: String,
+    pub snapshot: SnapshotInfo,
+    /// Number of saved files.
+    pub files: usize,
+    /// Why the others are missing.
+    pub unread: Vec<Error>,
+}
+
+/// Backs up the live side of a pipeline as it is now. Needs no change stream, and no running process.
+///
+/// # Errors
+/// Those of the source, and of [`Uploader::back_up`].
+pub(crate) async fn back_up(config: &Config, pipeline: &AnyPipeline, backup: &Backup) -> Result<BackedUp> {
+    let mut promoted = None;
+    if let Some(replica) = config.pipelines.iter().find(|one| one.name == pipeline.name) {
+        match direction::control_record(&config.open_sink(replica)?, config.timing.limits.answer).await {
+            Ok(record) if record.promotion.is_some() => promoted = Some(direction::reversed(config, replica)?.to_any()),
+            Ok(_) => {}
+            Err(error) => {
+                tracing::warn!(%error, "cannot ask the replica whether it was promoted; backing up the source")
+            }
+        }
+    }
+    let live = promoted.as_ref().unwrap_or(pipeline);
+    let (source, mut uploader) = (config.open_source(live)?, uploader(live, backup)?);
+    let (files, unread) = files::read(&backup.files).await;
+    let writing = Box::pin(uploader.back_up(&*source.store, &files, promoted.is_some()));
+    let snapshot = waiting(format!("the backup of {} in {}", source.place, backup.location), writing).await?;
+    Ok(BackedUp { source: source.place, snapshot, files: files.len(), unread })
+}
+
+/// Checks a backup's bucket and files. Changes nothing.
+pub(super) async fn findings(backup: &Backup) -> Vec<Finding> {
+    let mut found: Vec<_> = files::read(&backup.files).await.1.iter().map(Finding::of_error).collect();
+    let asked = async {
+        let repository = backup.open()?;
+        if repository.store.exists().await? {
+            Box::pin(repository.newest()).await?;
+        }
+        repository.store.findings().await
+    };
+    let asked = waiting(format!("{} to answer", backup.location), asked).await;
+    found.extend(asked.unwrap_or_else(|error| vec![Finding::of_error(&error)]));
+    found
+}

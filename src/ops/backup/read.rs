@@ -1,0 +1,137 @@
+//! Opens a backup as a history, and finds the moment that a restore chooses by default.
+
+use std::sync::Arc;
+
+use driftless_core::convert::Largest;
+use driftless_core::endpoint::{PipelineOptions, Registration, Settings, SinkEndpoint, SourceEndpoint};
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Dataset, Hold, Layout};
+use driftless_core::telemetry::waits::waiting;
+use driftless_engine::brake::{Brake, Threshold};
+use driftless_journal::backup::{Download, Origin, Window};
+use driftless_journal::{Fetched, Reader};
+use jiff::Timestamp;
+
+use crate::config::Backup;
+use crate::ops::shared::Log;
+use crate::registry::{Registry, converter};
+
+/// Downloads a period of a backup; see [`driftless_journal::backup::Repository::download`].
+pub(crate) async fn download(backup: &Backup, window: Window, may_begin_later: bool) -> Result<Arc<Download>> {
+    let (repository, what) = (backup.open()?, format!("the backup in {}", backup.location));
+    waiting(what, Box::pin(repository.download(window, may_begin_later))).await.map(Arc::new)
+}
+
+/// Downloads the end of a backup. If its last changes are a disaster that no operator has accepted, downloads the time
+/// before, and also returns the hold.
+pub(crate) async fn download_good(backup: &Backup) -> Result<(Arc<Download>, Option<Hold>)> {
+    let repository = backup.open()?;
+    let newest = waiting(format!("{} to answer", backup.location), Box::pin(repository.newest())).await?;
+    let brake = newest.map(|entry| entry.brake).unwrap_or_default();
+    let until = brake.hold.as_ref().and_then(|hold| hold.before);
+    let since = brake.hold.as_ref().map(|hold| until.or(brake.accepted).unwrap_or(hold.since));
+    let download = download(backup, Window { since, until }, until.is_none()).await?;
+    if until.is_some() {
+        return Ok((download, brake.hold));
+    }
+    let own = Arc::clone(&download);
+    let judged = tokio::task::spawn_blocking(move || judge(&own, brake.accepted)).await;
+    Ok((download, judged.map_err(|_| Error::bug("cannot read the backup: the reader has panicked"))??.or(brake.hold)))
+}
+
+/// Passes the changes after `accepted` through the brake. No pipeline has: it had no replica, or that was away.
+fn judge(Download { disk, keys, last, .. }: &Download, accepted: Option<Timestamp>) -> Result<Option<Hold>> {
+    let has_later = driftless_journal::list(disk)?.iter().any(|segment| segment.latest > accepted);
+    let Some((percent, min_items)) = last.origin.threshold.filter(|_| has_later) else { return Ok(None) };
+    let (source, accepted) = (source(&last.origin, None)?, accepted.map(Timestamp::as_microsecond));
+    let converter = converter(source.registration(), source.registration(), source.layout(), &Largest::default())?;
+    let mut brake = Brake::new(converter, Threshold { percent, min_items });
+    brake.is_armed = true;
+    let mut reader = Reader::at_beginning(Arc::clone(disk), keys.clone())?;
+    loop {
+        let (mut batch, mut later) = (Batch::unpooled(), Batch::unpooled());
+        let fetched = reader.next(&mut batch, 1 << 20, u64::MAX)?;
+        for row in batch.rows() {
+            if fetched == Fetched::Run && Some(row.at) > accepted {
+                let table = later.table(row.table);
+                later.push(row.op, row.fresh, table, row.key, row.body, row.at);
+            } else {
+                brake.note(row, false);
+            }
+        }
+        let hold = brake.judge(&mut later, last.written.as_microsecond());
+        if hold.is_some() || matches!(fetched, Fetched::End | Fetched::Torn(_)) {
+            return Ok(hold);
+        }
+    }
+}
+
+impl From<Arc<Download>> for Log {
+    fn from(download: Arc<Download>) -> Self {
+        let Download { folder, disk, keys, last, .. } = &*download;
+        let (name, folder) = (last.origin.pipeline.clone(), folder.path().to_owned());
+        Self {
+            name,
+            pipelines: Vec::new(),
+            folder,
+            disk: Arc::clone(disk),
+            keys: keys.clone(),
+            download: Some(download),
+        }
+    }
+}
+
+/// Returns the source whose rows a backup has: the `configured` one, if that is of the same kind.
+///
+/// # Errors
+/// Config, if this build lacks its backend.
+pub(crate) fn source(origin: &Origin, configured: Option<&Arc<dyn Settings>>) -> Result<Arc<dyn Settings>> {
+    let Origin { backend, dataset, .. } = origin;
+    if let Some(same) = configured.filter(|src| src.backend().0 == backend && src.dataset() == *dataset) {
+        return Ok(Arc::clone(same));
+    }
+    let unknown = || Error::config(format!("cannot read the backup: this build lacks its backend, {backend}"));
+    Ok(Arc::new(BackedUpSource {
+        registration: Registry::default().find(backend).ok_or_else(unknown)?,
+        dataset: *dataset,
+    }))
+}
+
+/// A source that is known only by its backup: it has an encoding, and no address.
+#[derive(Debug)]
+struct BackedUpSource {
+    registration: &'static Registration,
+    dataset: Dataset,
+}
+
+const NO_ADDRESS: &str = "cannot open the source of the backup: it is of another type than `src`; use `restore`";
+
+impl Settings for BackedUpSource {
+    fn registration(&self) -> &'static Registration {
+        self.registration
+    }
+
+    fn layout(&self) -> Layout {
+        self.dataset.layout()
+    }
+
+    fn is_audit(&self) -> bool {
+        self.dataset == Dataset::Audit
+    }
+
+    fn equals(&self, _: &dyn Settings) -> bool {
+        false
+    }
+
+    fn same_store(&self, _: &dyn Settings) -> Option<&'static str> {
+        None
+    }
+
+    fn open_source(&self, _: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
+        Err(Error::config(NO_ADDRESS))
+    }
+
+    fn open_sink(&self, _: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
+        Err(Error::config(NO_ADDRESS))
+    }
+}

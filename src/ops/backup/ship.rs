@@ -1,0 +1,141 @@
+//! Ships a pipeline's journal while the pipeline runs. No error of a backup ends or delays the pipeline.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use driftless_core::error::Result;
+use driftless_core::model::commit_time;
+use driftless_core::source::Fut;
+use driftless_core::telemetry::names;
+use driftless_core::timing::Timing;
+use driftless_engine::status::{BackupStatus, Phase, Status, StatusHandle};
+use driftless_journal::backup::{BrakeState, Shipper};
+use driftless_journal::relay::Relay;
+use jiff::Timestamp;
+use metrics::gauge;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{files, uploader};
+use crate::config::{AnyPipeline, Backup};
+
+/// The backup of a running pipeline.
+pub(in crate::ops) struct Shipping {
+    shipper: Shipper,
+    backup: Backup,
+    relay: Arc<Relay>,
+    status: StatusHandle,
+    has_replica: bool,
+    /// Whether a brake judges the changes as they come.
+    is_braked: bool,
+}
+
+impl Shipping {
+    /// Opens the backup of a pipeline, if it has one. Connects to nothing.
+    pub(in crate::ops) fn open(
+        pipeline: &AnyPipeline,
+        relay: Option<&Arc<Relay>>,
+        status: &StatusHandle,
+    ) -> Result<Option<Box<Self>>> {
+        let Some((backup, relay)) = pipeline.backup.clone().zip(relay.cloned()) else { return Ok(None) };
+        let shipper = Shipper::new(uploader(pipeline, &backup)?, Arc::clone(&relay));
+        Ok(Some(Box::new(Self {
+            shipper,
+            backup,
+            relay,
+            status: status.clone(),
+            has_replica: pipeline.dst.is_some(),
+            is_braked: pipeline.dst.is_some() && pipeline.brake.is_some(),
+        })))
+    }
+
+    /// Ships until `work` has ended, and then once more, if the bucket answers at once.
+    pub(in crate::ops) async fn during<T>(mut self: Box<Self>, timing: Timing, work: impl Future<Output = T>) -> T {
+        let (status, has_replica, stop) = (self.status.clone(), self.has_replica, CancellationToken::new());
+        status.update(|status| status.backup = Some(BackupStatus { has_replica, complete: None, error: None }));
+        let stops = stop.clone().drop_guard();
+        let shipping = tokio::spawn(async move {
+            stop.run_until_cancelled(Box::pin(self.rounds(timing))).await;
+            if timeout(timing.limits.leave, Box::pin(self.round(None))).await.is_err() {
+                tracing::warn!("the last changes are not in the backup yet; the next start ships them");
+            }
+        });
+        let done =
+            tokio::select! { done = work => done, never = report(&status, timing.periods.tick) => match never {} };
+        drop(stops);
+        drop(shipping.await);
+        done
+    }
+
+    async fn rounds(&mut self, Timing { periods, .. }: Timing) -> Infallible {
+        let mut proof: Option<Fut<'static, Timestamp>> = None;
+        loop {
+            let (begun, asked, relay) = (Instant::now(), Timestamp::now(), Arc::clone(&self.relay));
+            // Do not wait for a slow or silent source. Its answer counts in a later round.
+            let asking = proof.get_or_insert_with(|| Box::pin(async move { relay.caught_up().await.map(|()| asked) }));
+            let answer = timeout(periods.tick, asking).await.ok();
+            proof.take_if(|_| answer.is_some());
+            let has_begun = Box::pin(self.round(answer.and_then(Result::ok))).await;
+            sleep_until(begun + if has_begun { periods.backup } else { periods.tick }).await;
+        }
+    }
+
+    /// Ships once, and publishes the result. Returns false while there is no snapshot to begin with.
+    async fn round(&mut self, complete: Option<Timestamp>) -> bool {
+        let ((files, unread), status) = (files::read(&self.backup.files).await, &self.status);
+        let shipped = self
+            .shipper
+            .ship(complete, &files, |brake| {
+                if self.is_braked {
+                    note_brake(&status.get(), brake)
+                }
+            })
+            .await;
+        let error = shipped.as_ref().err().or(unread.first()).map(ToString::to_string);
+        let Status { name: pipeline, backup: before, .. } = status.get();
+        let (before, complete) = (before.unwrap_or_default(), shipped.as_ref().ok().copied().flatten());
+        match (&error, &before.error) {
+            (Some(error), None) => {
+                tracing::warn!(pipeline, error, "the backup is incomplete; retrying every few seconds")
+            }
+            (None, failed) if complete.is_some() && (failed.is_some() || before.complete.is_none()) => {
+                tracing::info!(pipeline, to = %self.backup.location, "the backup follows the journal");
+            }
+            _ => {}
+        }
+        status.update(|status| {
+            status.backup = Some(BackupStatus { complete: complete.or(before.complete), error, ..before })
+        });
+        !matches!(shipped, Ok(None))
+    }
+}
+
+/// Updates `brake` with what the pipeline knows. A pipeline that is starting knows nothing of a hold. Pure.
+fn note_brake(status: &Status, brake: &mut BrakeState) {
+    match &status.hold {
+        Some(hold) if hold.accepted.is_none() => brake.hold = Some(hold.clone()),
+        _ if status.consistent && status.complete.is_some() => brake.hold = None,
+        _ => return,
+    }
+    brake.accepted = status.complete.and_then(commit_time).or(brake.accepted);
+}
+
+/// Keeps the backup's age current, also while the bucket is silent. For a pipeline without a replica, that is its lag.
+async fn report(status: &StatusHandle, every: Duration) -> Infallible {
+    loop {
+        status.update(|status| {
+            let BackupStatus { has_replica, complete, error } = status.backup.clone().unwrap_or_default();
+            let age = complete.map(|at| Timestamp::now().duration_since(at).try_into().unwrap_or(Duration::ZERO));
+            gauge!(names::BACKUP_AGE, "pipeline" => status.name.clone())
+                .set(age.map_or(f64::NAN, |age| age.as_secs_f64()));
+            gauge!(names::BACKUP_FAILING, "pipeline" => status.name.clone()).set(u8::from(error.is_some()));
+            if !has_replica && status.phase != Phase::Passive {
+                status.phase = if age.is_some() { Phase::Following } else { Phase::Starting };
+                (status.consistent, status.lag, status.problem) = (age.is_some(), age, error);
+                status.complete = complete.map(Timestamp::as_microsecond);
+            }
+        });
+        sleep(every).await;
+    }
+}

@@ -1,0 +1,318 @@
+//! Backups: what `run` ships, and what comes back from a bucket and an identity alone.
+
+mod attacks;
+#[cfg(feature = "prove")]
+mod rates;
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
+
+use driftless_testkit::program::{Finished, Running, Site};
+use driftless_testkit::s3::{self, S3};
+use driftless_testkit::teleport::{Item, PgDb, assert_same, items, now_us};
+use driftless_testkit::until::{PATIENCE, until};
+use driftless_testkit::{etcddb, pg};
+use jiff::Timestamp;
+use serde_json::json;
+
+use crate::brake::{held, side, user};
+use crate::promote::{assert_says, cluster_items, event, item, receipt};
+use crate::prove::sides::Side;
+
+const ROLE: &str = r#"{"kind":"role","version":"v6","metadata":{"name":"dev"},"spec":{"allow":{"logins":["dev"]}}}"#;
+
+/// A cluster with twelve users, and its backup.
+struct Case {
+    site: Site,
+    source: Side,
+    uri: String,
+    yaml: String,
+}
+
+/// Runs a script in the site's folder, and returns what it prints.
+fn sh(site: &Site, script: &str) -> String {
+    let done =
+        Command::new("bash").args(["-eo", "pipefail", "-c", script]).current_dir(site.folder()).output().unwrap();
+    assert!(done.status.success(), "{script}: {}", String::from_utf8_lossy(&done.stderr));
+    String::from_utf8(done.stdout).unwrap().trim().to_owned()
+}
+
+/// Waits until the backup has all that the source has now. Returns that time, once it is over by any source's clock.
+fn until_shipped(site: &Site) -> String {
+    let now = Timestamp::now();
+    site.until("the backup is complete", PATIENCE, |status| {
+        status["backup"]["complete"].as_str().is_some_and(|at| at.parse::<Timestamp>().unwrap() > now)
+    });
+    until("the clock moves on", || Timestamp::now().as_second() > now.as_second());
+    now.to_string()
+}
+
+impl Case {
+    /// Backs up to `uri`, or to a folder. `more` may name the folder `{site}`.
+    fn new(name: &str, backend: &str, uri: Option<String>, more: &str) -> Self {
+        let site = s3::site(name, "", &[]);
+        let users = (0..12).map(|n| item(&user(n), &json!({"kind": "user"})));
+        let all: Vec<_> = users.chain(cluster_items()).collect();
+        let (source, folder) = (side(&site, backend, name, Some(&all)), site.folder().display().to_string());
+        source.set("/roles/dev/params", ROLE);
+        sh(&site, r"printf 'planted-license\xff' > license.pem; chmod 640 license.pem");
+        let uri = uri.unwrap_or_else(|| format!("file://{folder}/bucket"));
+        let backup = format!("{{ uri: '{uri}', recipients: [{}], files: [{folder}/license.pem] }}", site.recipient());
+        let yaml =
+            format!("name: {name}\nsrc: {}\nbackup: {backup}\n{}", source.yaml(), more.replace("{site}", &folder));
+        site.configure(&yaml);
+        Self { site, source, uri, yaml }
+    }
+
+    fn start(&self) -> Running {
+        let running = self.site.start("run", &[]);
+        until_shipped(&self.site);
+        running
+    }
+
+    /// Runs a command that has only the bucket and the identity.
+    fn read(&self, verb: &str, options: &[&str]) -> Finished {
+        self.site.run_alone(verb, &[&["--from", &self.uri, "--identity", "identity"], options].concat())
+    }
+
+    /// Restores into a new SQLite backend.
+    fn restore(&self, options: &[&str]) -> (Finished, Side) {
+        let folder = self.site.folder().join(format!("restored-{}", now_us()));
+        let done = self.read("restore", &[&["--to", &format!("sqlite://{}", folder.display())], options].concat());
+        (done, Side::sqlite(&folder, None))
+    }
+
+    fn restored(&self, options: &[&str]) -> Side {
+        let (done, side) = self.restore(options);
+        assert_says(&done, 0, &["restored the state"]);
+        side
+    }
+}
+
+const REPLICA: &str = "dst: { type: sqlite, path: {site}/replica }";
+
+#[test]
+fn a_backup_on_demand_is_restored_without_a_configuration_and_read_without_driftless() {
+    let case = Case::new("on-demand", "sqlite", None, "");
+    let Side::Sqlite(db) = &case.source else { unreachable!() };
+    db.put(&Item { key: "/nodes/default/beats".into(), ..crate::promote::heartbeat("beats") });
+    case.source.set("/nodes/default/static", "{}");
+    assert_eq!(case.site.done("backup", &[])["files"], 1);
+    case.source.unset("/nodes/default/beats");
+    fs::remove_file(case.site.config()).unwrap();
+
+    case.source.assert_in(&case.restored(&["--files-to", "files"]));
+    let file = format!("{0}/files{0}/license.pem", case.site.folder().display());
+    assert_eq!(fs::read(&file).unwrap(), b"planted-license\xff");
+    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o640);
+    let roles =
+        r#"age -d -i identity bucket/snapshots/*/* | zstd -d | jq -c '.value | select(.metadata.name == "dev")'"#;
+    assert_eq!(sh(&case.site, roles), ROLE);
+    assert_eq!(sh(&case.site, "grep -rl -e planted -e $(age-keygen -y identity) bucket || true"), "");
+
+    sh(&case.site, "rm identity; age-keygen -o identity");
+    assert_says(&case.restore(&[]).0, 2, &["not written for this identity"]);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn every_source_comes_back_from_s3_at_any_moment_and_into_any_backend() {
+    let s3 = S3::start();
+    s3.create("all");
+    for [from, to] in [["sqlite", "postgresql"], ["postgresql", "etcd"], ["etcd", "dynamodb"], ["dynamodb", "sqlite"]] {
+        let case = Case::new(&format!("from_{from}"), from, Some(s3.uri(&format!("all/{from}"))), REPLICA);
+        let (running, source) = (case.start(), &case.source);
+        source.set("/apps/first", "planted-\"text\"\n");
+        until_shipped(&case.site);
+        let (earlier, at) = (source.lines(), until_shipped(&case.site));
+        source.unset("/roles/dev/params");
+        source.set("/apps/first", "{ \"planted\": 2 }");
+        until_shipped(&case.site);
+        running.kill();
+        sh(&case.site, "rm -r state replica clone.yaml");
+
+        etcddb::assert_near(&earlier, &case.restored(&["--at", &at]).lines(), false);
+        let sink = side(&case.site, to, &format!("to_{to}"), None);
+        let uri = match &sink {
+            Side::Sqlite(db) => format!("sqlite://{}", db.folder.display()),
+            Side::Pg(db) => db.url(),
+            Side::Etcd(db, _) => format!("etcd://127.0.0.1:{}{}?insecure=true", db.server.port, db.prefix),
+            Side::Dynamo(db, _) => {
+                format!("dynamodb://{}?region=us-east-1&endpoint={}", db.table, db.server.service.url())
+            }
+        };
+        assert_says(&case.read("restore", &["--to", &uri]), 0, &["cluster example.com, CA pin sha256:"]);
+        source.assert_in(&sink);
+        assert_says(&case.read("restore", &["--to", &uri]), 2, &[]);
+        assert_says(&case.read("history", &["--since", "1h", "role"]), 0, &["deleted  role/dev"]);
+        assert_says(&case.read("show", &["role/dev", "--at", &at]), 0, &["logins"]);
+        assert_says(&case.restore(&["--at", "1h"]).0, 2, &["the backup begins at"]);
+        let test = case.site.folder().join("test");
+        let fill = ["--since", &at, "--test-cluster", "--to", &format!("sqlite://{}", test.display())];
+        assert_says(&case.read("replay", &fill), 0, &["replayed 2 changes"]);
+        assert_eq!(["/web/", "/authorities/"].map(|prefix| Side::sqlite(&test, None).keys(prefix).len()), [12, 0]);
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_restore_stops_before_a_disaster_that_nobody_has_accepted() {
+    for (name, more) in [("held", REPLICA), ("alone", "")] {
+        let case = Case::new(name, "postgresql", None, more);
+        let (running, site) = (case.start(), &case.site);
+        case.source.set("/apps/last", "{}");
+        let good = case.source.dump(now_us());
+        (0..12).for_each(|n| case.source.unset(&user(n)));
+        if more == REPLICA {
+            held(site);
+        }
+        until_shipped(site);
+        // A new process must not forget the hold.
+        running.kill();
+        let _running = case.start();
+        let (done, restored) = case.restore(&[]);
+        assert_says(&done, 0, &["STOPPING EARLY", "items in users"]);
+        assert_same(&good, &restored.dump(now_us()));
+        case.source.assert_in(&case.restored(&["--at", "end"]));
+        if more == REPLICA {
+            site.done("resume", &[]);
+            site.until_caught_up(PATIENCE);
+            until_shipped(site);
+            case.source.assert_in(&case.restored(&[]));
+        }
+        case.source.unset("/cluster_configuration/name");
+        assert_says(&site.run("backup", &[]), 2, &["the source is empty, or not the cluster"]);
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_machine_without_the_journal_sets_the_replica_back_from_the_backup() {
+    let case = Case::new("rewound", "sqlite", None, REPLICA);
+    let (running, site, replica) = (case.start(), &case.site, Side::sqlite(&case.site.folder().join("replica"), None));
+    let at = until_shipped(site);
+    case.source.unset("/roles/dev/params");
+    site.until_caught_up(PATIENCE);
+    assert!(running.stop(PATIENCE).success());
+    sh(site, "rm -r state");
+    assert_says(&site.run("promote", &["--at", &at]), 2, &["journal"]);
+    receipt(&site.run("promote", &["--at", &at, "--identity", "identity", "--json"]));
+    assert!(replica.keys("/roles/").contains("/roles/dev/params"));
+
+    // From now on the replica is the cluster.
+    replica.set("/apps/after", "{}");
+    site.done("backup", &[]);
+    replica.assert_in(&case.restored(&[]));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_gap_a_lost_journal_and_a_new_recipient_each_begin_a_new_series() {
+    let case = Case::new("series", "sqlite", None, "");
+    let (Side::Sqlite(db), site) = (&case.source, &case.site) else { unreachable!() };
+    case.start().kill();
+    for step in ["gap", "journal", "recipient"] {
+        ["a", "b"].iter().for_each(|key| case.source.set(&format!("/apps/{step}-{key}"), "{}"));
+        match step {
+            "gap" => db.run("delete from events where id < (select max(id) from events)"),
+            "journal" => drop(sh(site, "rm -r state")),
+            _ => {
+                assert_says(
+                    &case.read("history", &["--since", "1h"]),
+                    0,
+                    &["role/gap", "role/journal", "may be missing"],
+                );
+                sh(site, "rm identity");
+                site.configure(&case.yaml.replace("recipients: [", &format!("recipients: [{}, ", site.recipient())));
+            }
+        }
+        let _running = case.start();
+        case.source.set(&format!("/roles/{step}/params"), "{}");
+        until_shipped(site);
+        case.source.assert_in(&case.restored(&[]));
+    }
+    assert_eq!(site.done("backup ls", &[])["snapshots"].as_array().unwrap().len(), 4);
+    assert_says(&site.run("backup verify", &[]), 0, &["complete"]);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_transaction_of_several_objects_is_restored_whole_or_not_at_all() {
+    let case = Case::new("large", "postgresql", None, "");
+    let (running, before) = (case.start(), case.source.dump(now_us()));
+    case.source.put_much(6_000, "/apps/middle");
+    until_shipped(&case.site);
+    running.kill();
+    case.source.assert_in(&case.restored(&[]));
+    let ends = "age -d -i identity $last | zstd -d | grep -c commit";
+    sh(
+        &case.site,
+        &format!("for last in $(ls -r bucket/log/*); do n=$({ends} || true); rm $last; [ $n = 0 ] || break; done"),
+    );
+    assert_ne!(sh(&case.site, "find bucket/log -size +10k"), "", "the transaction's beginning is still there");
+    assert_same(&before, &case.restored(&[]).dump(now_us()));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn raw_tables_come_back_with_their_definitions() {
+    let [source, sink] = ["raw_backed_up", "raw_restored"].map(|name| PgDb::empty(pg::primary(), name));
+    source.run(
+        "create table t (id bigserial primary key, n int, large text); create table none (id int primary key);
+         alter table t alter large set storage external; insert into t (n, large) values (1, repeat('x', 9000)), (2, null)",
+    );
+    let site = Site::new("raw-backup", "");
+    let src = format!("{{ type: postgresql, conn_string: {:?}, layout: raw, tables: ['public.*'] }}", source.url());
+    let uri = format!("file://{}/bucket", site.folder().display());
+    site.configure(&format!(
+        "name: raw_backup\nsrc: {src}\nbackup: {{ uri: '{uri}', recipients: [{}] }}",
+        site.recipient()
+    ));
+    let running = site.start("run", &[]);
+    until_shipped(&site);
+    source.run("update t set n = 7, id = 9 where id = 1; delete from t where id = 2");
+    until_shipped(&site);
+    assert!(running.stop(PATIENCE).success());
+    site.done("forget", &[]);
+    assert_eq!(source.run("select count(*) from pg_replication_slots where database = current_database()"), "0");
+    assert_says(&site.run_alone("restore", &["--from", &uri, "-i", "identity", "--to", &sink.url()]), 0, &[]);
+    let rows = "select md5(t::text), (select count(*) from none) from t";
+    assert_eq!(source.run(rows), sink.run(rows));
+}
+
+#[test]
+fn init_shows_the_identity_once_and_lists_the_files() {
+    let site = Site::new("init-backup", "");
+    let (source, folder) = (side(&site, "sqlite", "backend", Some(&items(1))), site.folder().display());
+    let yaml = format!(
+        "teleport: {{ data_dir: {folder} }}\nproxy_service: {{ https_keypairs: [{{ key_file: {folder}/tls.key }}] }}"
+    );
+    sh(&site, &format!("rm clone.yaml; touch license.pem tls.key; echo '{yaml}' > teleport.yaml"));
+    let init = |more: &[&str]| {
+        site.run_alone("init", &[&["--teleport-config", "teleport.yaml", "--backup-to"], more].concat())
+    };
+    let bucket = init(&["s3://safe/cluster?region=eu-west-1", "--to", "/mnt/standby"]);
+    assert_says(&bucket, 0, &["put-object-lock-configuration --bucket safe", "s3:PutObject", "backup:"]);
+    assert!(!bucket.stdout.contains("AGE-SECRET") && !bucket.stderr.contains("Delete"));
+
+    let shown = event(&init(&[&format!("file://{folder}/bucket"), "-o", "clone.yaml", "--json"]), "backup");
+    for file in ["license.pem", "teleport.yaml", "tls.key"] {
+        assert!(shown["files"].as_array().unwrap().contains(&json!(format!("{folder}/{file}"))), "{file}");
+    }
+    assert_eq!(sh(&site, "grep -rl --exclude='*.log' AGE-SECRET . || true"), "");
+    fs::write(site.folder().join("identity"), shown["identity"].as_str().unwrap()).unwrap();
+    site.done("backup", &[]);
+    let keys = sh(&site, "age -d -i identity bucket/snapshots/*/* | zstd -d | jq -r .key");
+    assert_eq!(Vec::from_iter(source.keys("")), [keys]);
+}
+
+/// Ships a snapshot and a change to `uri`, and restores them. `variables` has the credentials.
+pub fn round_trip(uri: &str, variables: Vec<String>) {
+    let mut case = Case::new("round-trip", "sqlite", Some(uri.to_owned()), "");
+    case.site.start_within([vec!["env".to_owned()], variables].concat());
+    case.start().kill();
+    case.source.set("/apps/later", "{}");
+    case.start().kill();
+    case.source.assert_in(&case.restored(&[]));
+}

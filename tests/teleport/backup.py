@@ -1,0 +1,66 @@
+"""A cluster loses its backend, its replica, its files and the state of driftless. A bucket and an identity are left."""
+
+import re
+import shutil
+import time
+
+import aws
+import cluster
+from cluster import Machine, role, tsh, user
+from sandbox import Sandbox, driftless, figure, until
+
+MAX_LOSS = 15
+
+
+class Backup(Sandbox):
+    def pin(self):
+        return re.search(r"sha256:\w+", self.home.tctl("status"))[0]
+
+    def test_an_auth_server_starts_from_the_bucket_and_the_identity_alone(self):
+        _, region = aws.start(self)
+        region.create_bucket("backups")
+        uri = f"s3://backups/cluster?region={region.name}"
+        home = self.home = Machine(self, "home", cluster.configure(self, ""))
+        home.start()
+        home.wait()
+        node = cluster.start_node(self)
+        home.create(role("ssh", logins=["root"], node_labels={"*": "*"}), user("alice", "ssh"))
+        home.sign("alice")
+        pin = self.pin()
+        self.write("identity", re.search(r"AGE-SECRET-KEY-\w+", self.call(
+            driftless(), "init", "--teleport-config", home.config, "--to", self.folder / "replica",
+            "--backup-to", uri, "-o", "clone.yaml"))[0])
+        run = self.start(driftless(), "run", "-c", "clone.yaml")
+        until("the backup has begun", lambda: "the backup follows" in run.err.read_text(), run)
+
+        # The disaster comes at the worst time: just before the third period ends.
+        created, end = {}, time.monotonic() + 29
+        while time.monotonic() < end:
+            name = f"role-{len(created)}"
+            created[name] = time.monotonic()
+            home.create(role(name))
+        lost_at = time.monotonic()
+        run.end()
+        home.process.end()
+        for folder in ("data", "replica", "driftless-state"):
+            shutil.rmtree(self.folder / folder)
+        for file in (home.config, self.key, self.folder / "clone.yaml", self.folder / "clone-standby.yaml"):
+            file.unlink()
+
+        said = self.call(driftless(), "restore", "--from", uri, "--identity", "identity", "--files-to", "/",
+                         "--to", f"sqlite://{self.folder}/data/backend")
+        home.start()
+        home.wait()
+        seconds = time.monotonic() - lost_at
+        self.assertEqual(self.pin(), pin)
+        self.assertIn(pin, said)
+        restored = home.names("roles")
+        loss = lost_at - min((at for name, at in created.items() if name not in restored), default=lost_at)
+        self.assertLessEqual(loss, MAX_LOSS)
+        until("the old certificate opens a session", lambda: tsh(self, "alice", "ssh", "root@node", "true").succeeds(), node)
+
+        roles = self.call("bash", "-o", "pipefail", "-c",
+                          f"age -d -i identity {region.name}/buckets/backups/cluster/snapshots/*/* | zstd -d"
+                          """| jq -r '.value | select(.kind == "role") | .metadata.name'""").split()
+        self.assertLessEqual({"access", "editor", "ssh"}, set(roles))
+        figure(f"backup: serving after {seconds:.1f} s with the same pin, {loss:.1f} s lost; jq reads {len(roles)} roles")
