@@ -43,6 +43,9 @@ driftless listens on all addresses. `state_dir` is a folder in the volume, so th
 env:
   - name: DRIFTLESS_CONFIG
     value: /etc/driftless/clone.yaml
+  # For the download of a backup.
+  - name: TMPDIR
+    value: /var/lib/driftless
   {{- with .Values.env }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
