@@ -15,8 +15,6 @@ pub struct Hold {
     pub damage: Damage,
     /// The last moment before the damage began, if the change stream has shown that.
     pub before: Option<Timestamp>,
-    /// How many deletions since `before` the replica got before the brake tripped.
-    pub applied: u64,
     /// Set if the change stream cannot continue this generation of the replica, so that it needs a resync.
     pub gap_in: Option<u64>,
     /// Set once an operator has accepted the changes. The hold ends when the replica has caught up.
@@ -55,7 +53,7 @@ pub enum Acceptance {
 impl Hold {
     /// Creates a hold for damage of which the replica has nothing, and whose time is unknown.
     pub fn new(damage: Damage, since: Timestamp) -> Self {
-        Self { since, damage, before: None, applied: 0, gap_in: None, accepted: None }
+        Self { since, damage, before: None, gap_in: None, accepted: None }
     }
 
     /// Returns the option of `promote` that chooses the state before the damage.
