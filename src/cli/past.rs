@@ -60,7 +60,7 @@ pub(super) async fn replay(archive: Archive, options: &Replay, printer: Printer)
     }
     let stop = signals::listen()?;
     each(&config, backup.as_ref(), "replay", printer, replayed, async |pipeline, log, status| {
-        replay::replay(&config, pipeline, log, &wanted, status, stop.clone()).await
+        Box::pin(replay::replay(&config, pipeline, log, &wanted, status, stop.clone())).await
     })
     .await
 }
@@ -104,7 +104,8 @@ pub(super) async fn restore(archive: Archive, options: &Restore, printer: Printe
     }
     let ((config, backup), stop) = (aim(&archive, download, options.to.as_deref())?, signals::listen()?);
     each(&config, backup.as_ref(), "restore", printer, restored, async |pipeline, log, status| {
-        let restored = restore::restore(&config, pipeline, log, &at, options.force, status, stop.clone()).await?;
+        let restored =
+            Box::pin(restore::restore(&config, pipeline, log, &at, options.force, status, stop.clone())).await?;
         if restored.is_some()
             && backup.is_some()
             && pipeline.dst.layout() == Layout::Cluster

@@ -165,13 +165,12 @@ fn a_partial_update_needs_the_state_before_it() {
     for n in 0..4 {
         source.put(&Item { key: key(n), value: Some(large(n)), expires: None, revision: uuid(n) });
     }
-    let past =
-        Past::made_by(driftless_testkit::program::Site::capture, "replay-toast", Db::Pg(source), 3, |db, round| {
-            let Db::Pg(pg) = db else { unreachable!() };
-            let hex: String = key(round).bytes().map(|byte| format!("{byte:02x}")).collect();
-            pg.run(&format!("update kv set revision = '{}' where key = '\\x{hex}'", uuid(900 + round)));
-            1
-        });
+    let past = Past::made_with(false, "replay-toast", Db::Pg(source), 3, |db, round| {
+        let Db::Pg(pg) = db else { unreachable!() };
+        let hex: String = key(round).bytes().map(|byte| format!("{byte:02x}")).collect();
+        pg.run(&format!("update kv set revision = '{}' where key = '\\x{hex}'", uuid(900 + round)));
+        1
+    });
     let at = |moment: usize| past.moments[moment].at.as_str();
     let told = past.site.done("replay", &["--since", at(0), "--until", at(2), "--dry-run"]);
     assert_eq!(told["classes"][0]["patches"], 2, "{told}");

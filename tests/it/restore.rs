@@ -2,7 +2,6 @@
 //! tools showed then.
 
 use driftless_testkit::pg;
-use driftless_testkit::program::Running;
 use driftless_testkit::program::Site;
 use driftless_testkit::scale::{PLANTED, pick};
 use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us, uuid};
@@ -110,24 +109,18 @@ pub fn snapshots(site: &Site) -> Vec<Value> {
 impl Past {
     /// Copies a source while it changes, and saves its content in between.
     pub fn made(name: &str, source: Db, count: u64, work: impl Fn(&Db, u64) -> u64) -> Self {
-        Self::made_by(|site| site.start("run", &[]), name, source, count, work)
+        Self::made_with(true, name, source, count, work)
     }
 
-    /// The same with the process that `start` starts.
-    pub fn made_by(
-        start: fn(&Site) -> Running,
-        name: &str,
-        source: Db,
-        count: u64,
-        work: impl Fn(&Db, u64) -> u64,
-    ) -> Self {
+    /// The same with or without a destination.
+    pub fn made_with(has_replica: bool, name: &str, source: Db, count: u64, work: impl Fn(&Db, u64) -> u64) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let site = Site::new(name, "");
         let sink = SqliteDb::at(folder.path().join("live"));
         let dst = Db::Sqlite(SqliteDb::at(&sink.folder)).yaml();
         let journal = "{ enabled: true, snapshot_every: 2s }";
         site.configure(&format!("name: s\nsrc: {}\ndst: {dst}\njournal: {journal}\n", source.yaml()));
-        let program = start(&site);
+        let program = if has_replica { site.start("run", &[]) } else { site.capture() };
         let journal = site.folder().join("state/s/journal");
         site.wait("a snapshot is complete", PATIENCE, || journal.is_dir() && !snapshots(&site).is_empty());
         let mut moments = Vec::new();
@@ -145,7 +138,7 @@ impl Past {
         }
         changes += work(&source, count);
         site.wait("the last changes are captured", PATIENCE, || shown(&site) >= changes);
-        if verb == "run" {
+        if has_replica {
             site.until_caught_up(PATIENCE);
         }
         assert!(program.stop(PATIENCE).success());

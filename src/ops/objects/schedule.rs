@@ -53,7 +53,7 @@ impl Schedule {
             Layout::AuditLog => every.unwrap_or(SECOND),
             // Teleport writes a file every minute.
             Layout::Athena => (30 * SECOND).min(every.unwrap_or(DAY)),
-            Layout::Recordings | Layout::Raw => every.unwrap_or(600 * SECOND),
+            Layout::Recordings | Layout::Raw | Layout::Backup => every.unwrap_or(600 * SECOND),
         };
         // An event that reaches Athena late goes into the folder of an earlier day.
         let full_every = every.unwrap_or(if layout == Layout::Athena { DAY / 24 } else { DAY });

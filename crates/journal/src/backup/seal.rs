@@ -3,6 +3,7 @@
 //! age does not say who wrote a file, but only someone who knows a recipient can write to it, and a file does not show
 //! its recipients. So the recipients are secrets here. The manifest is one more stanza of the header, which other
 //! clients skip, with an HMAC for each recipient. A writer can thus trust the manifests of objects that it cannot read.
+#![expect(deprecated, reason = "the `age` of Debian and Ubuntu cannot read post-quantum recipients yet")]
 
 use std::cell::Cell;
 use std::collections::HashSet;

@@ -47,7 +47,7 @@ fn try_init(cluster: &str, to: &str, options: &[(&str, &str)]) -> Result<Written
         to => Some(destination(to)?),
     };
     let plan = Plan::new(&Cluster::parse("input", cluster, None)?, to.as_ref(), &request)?;
-    Ok(text::write(&plan, &request, values("streams", Vec::new()).next().is_some()))
+    Ok(text::write(&plan, &request, values("streams").next().is_some(), Vec::new()))
 }
 
 /// Returns each pipeline of a configuration as a map.
