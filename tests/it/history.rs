@@ -270,6 +270,7 @@ fn items_beyond_the_memory_limit_are_refused_but_hide_no_other() {
 #[ignore = "make test-long"]
 fn a_role_that_dynamodb_held_for_less_than_a_second_is_found() {
     let (site, source) = (Site::new("history-dynamodb", ""), DynamoDb::create("history", &[stored("dev", "old")]));
+    source.stream(true);
     configure(&site, &source.yaml(), "1h");
     let _running = start(&site, 1);
     source.fill(&[stored("dev", "newer")]);

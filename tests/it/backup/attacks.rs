@@ -105,7 +105,11 @@ fn a_hundred_kills_and_two_writers_leave_one_unbroken_chain() {
     let (writer, other) = (Writer::start(&case.source, Duration::from_millis(50)), rival.start("run", &[]));
     let entries = || fs::read_dir(&log).map_or(0, Iterator::count);
     for round in 0..100 {
-        let (before, running) = (entries(), case.site.start("run", &[]));
+        let starts = || case.site.log().matches("the backup follows").count();
+        let (known, running) = (starts(), case.site.start("run", &[]));
+        // Every other process is killed while it looks for its place, or catches up.
+        case.site.wait("the writer has continued", PATIENCE, || round % 2 == 1 || starts() > known);
+        let before = entries();
         case.site.wait("the chain grows", PATIENCE, || entries() > before + round % 3);
         running.kill();
     }

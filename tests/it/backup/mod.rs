@@ -10,7 +10,7 @@ use std::process::Command;
 
 use driftless_testkit::program::{Finished, Running, Site};
 use driftless_testkit::s3::{self, S3};
-use driftless_testkit::teleport::{Item, PgDb, assert_same, items, now_us};
+use driftless_testkit::teleport::{Item, PgDb, assert_same, now_us};
 use driftless_testkit::until::{PATIENCE, until};
 use driftless_testkit::{etcddb, pg};
 use jiff::Timestamp;
@@ -98,11 +98,11 @@ fn a_backup_on_demand_is_restored_without_a_configuration_and_read_without_drift
     let Side::Sqlite(db) = &case.source else { unreachable!() };
     db.put(&Item { key: "/nodes/default/beats".into(), ..crate::promote::heartbeat("beats") });
     case.source.set("/nodes/default/static", "{}");
-    assert_eq!(case.site.done("backup", &[])["files"], 1);
+    let made = case.site.done("backup", &[]);
     case.source.unset("/nodes/default/beats");
     fs::remove_file(case.site.config()).unwrap();
 
-    case.source.assert_in(&case.restored(&["--files-to", "files"]));
+    case.source.assert_in(&case.restored(&["--files-to", "files", "--at", made["at"].as_str().unwrap()]));
     let file = format!("{0}/files{0}/license.pem", case.site.folder().display());
     assert_eq!(fs::read(&file).unwrap(), b"planted-license\xff");
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o640);
@@ -284,7 +284,7 @@ fn raw_tables_come_back_with_their_definitions() {
 #[test]
 fn init_shows_the_identity_once_and_lists_the_files() {
     let site = Site::new("init-backup", "");
-    let (source, folder) = (side(&site, "sqlite", "backend", Some(&items(1))), site.folder().display());
+    let (source, folder) = (side(&site, "sqlite", "backend", Some(&cluster_items())), site.folder().display());
     let yaml = format!(
         "teleport: {{ data_dir: {folder} }}\nproxy_service: {{ https_keypairs: [{{ key_file: {folder}/tls.key }}] }}"
     );
@@ -304,7 +304,7 @@ fn init_shows_the_identity_once_and_lists_the_files() {
     fs::write(site.folder().join("identity"), shown["identity"].as_str().unwrap()).unwrap();
     site.done("backup", &[]);
     let keys = sh(&site, "age -d -i identity bucket/snapshots/*/* | zstd -d | jq -r .key");
-    assert_eq!(Vec::from_iter(source.keys("")), [keys]);
+    assert_eq!(Vec::from_iter(source.keys("")), Vec::from_iter(keys.lines()));
 }
 
 /// Ships a snapshot and a change to `uri`, and restores them. `variables` has the credentials.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Row};
+use driftless_core::model::{Batch, Row, commit_time};
 use driftless_core::pages::Pages;
 use driftless_core::store::Store;
 use driftless_objects::settings::Location;
@@ -43,7 +43,8 @@ impl Uploader {
     /// Config, if the backup holds another cluster or is for other keys. Those of the store and of the bucket.
     pub async fn back_up(&mut self, store: &dyn Store, files: &[SavedFile], ends_hold: bool) -> Result<SnapshotInfo> {
         self.connect().await?;
-        let time = Timestamp::now();
+        // A reader asks in whole microseconds.
+        let time = commit_time(Timestamp::now().as_microsecond()).unwrap_or_default();
         store.begin().await?;
         let frozen = store.frozen().await?;
         let mut entry = self.new_series();
