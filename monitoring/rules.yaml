@@ -206,7 +206,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: The backup of {{ $labels.pipeline }} is incomplete
-          description: Most likely a file of `backup.files` cannot be read. Run `driftless status`, which names it.
+          description: A file of `backup.files` cannot be read, or a restore would stop early. Run `driftless status`.
           document: docs/backups.md#set-it-up
 
       # For a daily drill. Only the machine that runs it knows its age; the others report NaN, which `>= 0` leaves out.

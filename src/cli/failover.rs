@@ -134,7 +134,12 @@ pub(super) async fn resume(replicator: &Replicator, printer: Printer) -> Result<
             + &receipt::held_lines(held).iter().map(line).collect::<String>();
         printer.event("resumed", &json!({ "name": name, "held": held }), &text)?;
     }
-    if all.is_empty() && !printer.json {
+    let backups = ops::backup::resume(replicator.config())?;
+    for name in &backups {
+        let text = format!("{name}: accepted all changes so far; `driftless run` records that in the backup");
+        printer.event("resumed", &json!({ "name": name }), &line(text))?;
+    }
+    if all.is_empty() && backups.is_empty() && !printer.json {
         printer.text("The brake holds nothing.\n")?;
     }
     Ok(Exit::Done)

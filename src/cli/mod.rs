@@ -237,7 +237,7 @@ fn load_to_write(target: &Target, overwrite: Overwrite, replace_copy: bool, take
 /// Opens the pipelines for a command whose only permission is `--replace-copy`.
 fn replacing(target: &Target, replace_copy: bool) -> Result<Replicator> {
     let permissions = Permissions { replace_copy, ..Permissions::default() };
-    Replicator::new(Config { permissions, ..require_rows(load(target)?.with_replicas()?)? })
+    Replicator::new(Config { permissions, ..require_rows(load(target)?)? })
 }
 
 /// Reads the configuration of `restore` or `replay`. These never reverse a pipeline: they would write to its `src`.

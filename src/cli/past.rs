@@ -77,8 +77,9 @@ pub(super) async fn restore(archive: Archive, options: &Restore, printer: Printe
             if let Some(hold) = &hold {
                 let text = format!(
                     "STOPPING EARLY, before changes that nobody has accepted: {}. Later changes are left out, locks too; \
-                     `driftless history` lists them, and `--at end` restores them",
-                    hold.damage
+                     `driftless history --since {}` lists them, and `--at end` restores them",
+                    hold.damage,
+                    hold.before.or(download.last.complete).unwrap_or(hold.since)
                 );
                 printer.event("held", hold, &line(text))?;
             }

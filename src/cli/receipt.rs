@@ -47,7 +47,7 @@ pub(super) fn text(receipt: &Receipt) -> String {
         );
     }
     if let Some(Consequences { revived, kept_locks, bots }) = &receipt.rewind {
-        lines.push("  SET BACK        this is an earlier state, from the journal".to_owned());
+        lines.push("  SET BACK        this is an earlier state, from the history".to_owned());
         for (label, names, advice) in [
             ("REVIVED", revived, "; remove again what was removed on purpose"),
             ("newer locks", kept_locks, "; they are kept"),

@@ -2,8 +2,9 @@
 //! else to do.
 
 use driftless_core::convert::columns::text;
-use driftless_core::error::{Error, Result};
+use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::Slice;
+use driftless_journal::backup::Window;
 use driftless_teleport::freeze::shell_word;
 use jiff::Timestamp;
 use serde_json::json;
@@ -36,6 +37,11 @@ fn journals(archive: &Archive, args: &ArchiveArgs) -> Result<Vec<(AnyPipeline, L
     chosen.into_iter().map(|one| Log::of(config, &one).map(|log| (one, log))).collect()
 }
 
+fn with_day_before(window: Window) -> Window {
+    let since = window.until.unwrap_or_else(Timestamp::now).checked_sub(jiff::SignedDuration::from_hours(24));
+    Window { since: since.ok(), ..window }
+}
+
 fn bound(text: Option<&String>) -> Result<Option<Bound>> {
     text.map(|text| text.parse()).transpose()
 }
@@ -56,15 +62,24 @@ pub(super) fn history(options: &History, printer: Printer) -> Result<Exit> {
     let mut print = |entry: Entry<'_>| write(&if printer.json { json_line(&entry) } else { entry_text(&entry) });
     let mut list = |(pipeline, log): (AnyPipeline, Log)| {
         let summary = history::history(&log, &*pipeline.src, &query, &mut print)?;
-        printer.event("done", &summary, &summary_text(&summary))
+        printer.event("done", &summary, &summary_text(&summary, log.download.is_some()))
     };
     let Some(backup) = archive.backup()? else {
         return journals(&archive, &options.archive)?.into_iter().try_for_each(list).map(|()| Exit::Done);
     };
     let mut window = window(query.since.as_ref(), query.until.as_ref())?;
+    if window.since.is_none() {
+        tracing::info!("reading the last day of the backup; `--since` goes further back");
+        window = with_day_before(window);
+    }
     block_on(async {
         loop {
-            let download = read::download(&backup, window, true).await?;
+            let download = read::download(&backup, window, true).await.map_err(|error| match error.fault() {
+                Fault::Corrupt => {
+                    error.with("for `history`, give that time as `--until`, or a later snapshot's as `--since`")
+                }
+                _ => error,
+            })?;
             let next = download.continues.filter(|next| Some(*next) > window.since);
             list(archive.reader_of(download)?)?;
             let Some(next) = next else { return Ok(Exit::Done) };
@@ -90,28 +105,35 @@ fn entry_text(entry: &Entry<'_>) -> String {
     }
 }
 
-fn summary_text(Summary { name, changes, heartbeats, earliest, latest }: &Summary) -> String {
+fn summary_text(Summary { name, changes, heartbeats, earliest, latest }: &Summary, is_part: bool) -> String {
     let counted = |count: u64, what: &str| format!("{} {what}{}", number(count), if count == 1 { "" } else { "s" });
     let hidden =
         if *heartbeats == 0 { String::new() } else { format!(", {} hidden", counted(*heartbeats, "heartbeat")) };
     let (changes, from, to) = (counted(*changes, "change"), when(*earliest), when(*latest));
-    format!("{name}: {changes}{hidden}; the history reaches from {from} to {to}\n")
+    let read = if is_part { "this part of the backup" } else { "the history" };
+    format!("{name}: {changes}{hidden}; {read} reaches from {from} to {to}\n")
 }
 
 pub(super) fn show(options: &Show, printer: Printer) -> Result<Exit> {
     let (archive, at) = (load(&options.archive)?, bound(options.at.as_ref())?);
     block_on(async {
-        let logs = match archive.backup()? {
-            None => journals(&archive, &options.archive)?,
-            Some(backup) => {
-                vec![archive.reader_of(read::download(&backup, window(at.as_ref(), at.as_ref())?, false).await?)?]
-            }
+        let find = |logs: &[_]| find(logs, at.as_ref(), options);
+        let Some(backup) = archive.backup()? else {
+            return print_items(&find(&journals(&archive, &options.archive)?)?, options, printer);
         };
-        print_items(&logs, at.as_ref(), options, printer).map(|()| Exit::Done)
+        let window = window(at.as_ref(), at.as_ref())?;
+        let mut found = find(&[archive.reader_of(read::download(&backup, window, false).await?)?])?;
+        if found.items.is_empty()
+            && found.deleted.is_none()
+            && let Ok(day) = read::download(&backup, with_day_before(window), true).await
+        {
+            found.deleted = find(&[archive.reader_of(day)?])?.deleted;
+        }
+        print_items(&found, options, printer)
     })
 }
 
-fn print_items(logs: &[(AnyPipeline, Log)], at: Option<&Bound>, options: &Show, printer: Printer) -> Result<()> {
+fn find(logs: &[(AnyPipeline, Log)], at: Option<&Bound>, options: &Show) -> Result<Shown> {
     let mut all = Shown::default();
     for (pipeline, log) in logs {
         let shown = history::show::show(log, &*pipeline.src, &options.what, at, options.with_secrets)?;
@@ -119,8 +141,12 @@ fn print_items(logs: &[(AnyPipeline, Log)], at: Option<&Bound>, options: &Show, 
         all.deleted = all.deleted.into_iter().chain(shown.deleted).max_by_key(|deleted| deleted.time);
         all.is_partial |= shown.is_partial;
     }
+    Ok(all)
+}
+
+fn print_items(all: &Shown, options: &Show, printer: Printer) -> Result<Exit> {
     if all.items.is_empty() {
-        return Err(Error::config(absence(&all, &options.archive)));
+        return Err(Error::config(absence(all, &options.archive)));
     }
     if all.is_partial {
         tracing::warn!("{NO_SNAPSHOT}, so only items that have changed are known");
@@ -131,7 +157,7 @@ fn print_items(logs: &[(AnyPipeline, Log)], at: Option<&Bound>, options: &Show, 
             false => printer.either(&json!({ "name": name, "value": text(value) }), &readable(value))?,
         }
     }
-    Ok(())
+    Ok(Exit::Done)
 }
 
 const NO_SNAPSHOT: &str = "no snapshot reaches that moment without a gap";
@@ -141,7 +167,9 @@ fn absence(shown: &Shown, target: &ArchiveArgs) -> String {
     let Some(Deletion { name, time, last, is_public }) = &shown.deleted else {
         return match shown.is_partial {
             true => format!("cannot show the item: {NO_SNAPSHOT}; `driftless journal ls` lists the snapshots"),
-            false => "cannot show the item: it did not exist then; `driftless history` lists what has changed".into(),
+            false => {
+                "cannot show the item: it did not exist then; `driftless history --since 7d` lists the changes".into()
+            }
         };
     };
     let remedy = last.as_ref().map_or("the history lacks its last version".to_owned(), |last| {

@@ -37,7 +37,9 @@ pub(crate) async fn restore(
     stop: CancellationToken,
 ) -> Result<Option<Restored>> {
     let work = PastRun::new(config, pipeline, log, "restore", force)?;
-    let request = format!("restore --at {at}");
+    // The end of a backup moves, so name the time with which an interrupted restore finds its snapshot again.
+    let end = log.complete().filter(|_| matches!(at, Bound::End)).map(Bound::Time);
+    let request = format!("restore --at {}", end.as_ref().unwrap_or(at));
     let (covers, begins) = match work.unfinished(&request).await? {
         Some(covers) => (covers, false),
         None => (find(&work, at, request).await?, true),

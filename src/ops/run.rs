@@ -115,14 +115,15 @@ impl Pipelines {
                     let route = Route::open_through(config, pipeline, is_lost, &mut |source| {
                         all.through_reader(pipeline, source)
                     })?;
-                    let backup = Shipping::open(&pipeline.to_any(), all.readers.get(&pipeline.reader), &status)?;
+                    let backup =
+                        Shipping::open(config, &pipeline.to_any(), all.readers.get(&pipeline.reader), &status)?;
                     (Sides::Rows(route.into()), pipeline.lag_budget, backup)
                 }
                 Kind::Backup(pipeline) => {
                     let source = config.open_source(pipeline)?;
                     let reader =
                         reader(config, pipeline, &pipeline.reader, Ack::Journal, (source.source, source.followed))?;
-                    let backup = Shipping::open(pipeline, Some(&reader), &status)?;
+                    let backup = Shipping::open(config, pipeline, Some(&reader), &status)?;
                     let to = pipeline.backup.iter().map(|backup| backup.location.to_string()).collect();
                     (Sides::Backup(reader, [source.place, to]), pipeline.lag_budget, backup)
                 }

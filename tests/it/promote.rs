@@ -263,7 +263,7 @@ fn changes_that_only_the_journal_has_are_in_the_promoted_copy() {
     let all: Vec<Item> = items(5).into_iter().chain(cluster(&certificate)).collect();
     let source = SqliteDb::create(folder.path().join("src"), &all);
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let yaml = format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml());
+    let yaml = format!("name: captured\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml());
     let site = Site::new("promote-journal", &yaml);
     capture_one_change(&site, |item| source.put(item));
     std::fs::rename(folder.path().join("src"), folder.path().join("away")).unwrap();

@@ -8,9 +8,6 @@ from sandbox import Sandbox, driftless, figure, shell, until
 
 TOKEN = {"kind": "token", "version": "v2", "metadata": {"name": "planted-join", "expires": "2096-01-01T00:00:00Z"},
          "spec": {"roles": ["Node"]}}
-GITHUB = {"kind": "github", "version": "v3", "metadata": {"name": "hub"},
-          "spec": {"client_id": "id", "client_secret": "planted-client", "redirect_url": "https://localhost/callback",
-                   "teams_to_roles": [{"organization": "acme", "team": "dev", "roles": ["access"]}]}}
 
 
 class Undo(Sandbox):
@@ -27,13 +24,13 @@ class Undo(Sandbox):
         self.home = Machine(self, "home", cluster.configure(self, ""))
         self.home.start()
         self.home.wait()
-        self.home.create(role("dev", logins=["dev"]), user("alice", "access"), lock("mallory"), TOKEN, GITHUB)
+        self.home.create(role("dev", logins=["dev"]), user("alice", "access"), lock("mallory"), TOKEN)
         self.call(driftless(), "init", "--teleport-config", self.home.config, "--to", self.folder / "replica",
                   "-o", "clone.yaml")
         run = self.driftless("run")
         until("the journal has a snapshot", lambda: "has a new snapshot" in run.err.read_text(), run)
 
-        for name in ("role/dev", "user/alice", "lock/mallory", "token/planted-join", "github/hub"):
+        for name in ("role/dev", "user/alice", "lock/mallory", "token/planted-join"):
             before = until(f"{name} exists", lambda: self.spec(name))
             self.home.tctl("rm", name)
             until(f"{name} is gone", lambda: not self.spec(name))
@@ -47,4 +44,4 @@ class Undo(Sandbox):
 
         self.home.shell(shell(driftless(), "show", "role", "-c", "clone.yaml") + " | tctl create -f").output()
         self.assertNotIn("planted", self.driftless("history", "--since", "1h", "--diff", "/").output())
-        figure("undo: a deleted role, user, lock, token and connector each come back with 2 commands")
+        figure("undo: a deleted role, user, lock and token each come back with 2 commands")

@@ -177,8 +177,8 @@ fn refusal(fact: Fact) -> String {
              choose another destination, or add `--force`"
         ),
         Fact::ForeignAuthorities => String::from(
-            "the destination holds certificate authorities that did not come from this source, so it is another \
-             cluster; choose another destination, or add `--force` to write over its items",
+            "the destination holds certificate authorities that this pipeline did not write, so it is another \
+             cluster, or the source itself; choose another destination, or add `--force` to write over its items",
         ),
         Fact::NoTestCluster => String::from(
             "the destination is no test cluster, but the cluster of this history or a replica of it; choose an empty \

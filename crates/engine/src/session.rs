@@ -75,6 +75,9 @@ pub(crate) async fn run(
         Err(error) => Err(error),
     };
     drop(tail);
+    if tripped.is_some() {
+        driftless_core::failpoint::reach("brake-tripped");
+    }
     let mut result = claimed.shut_down(result).await;
     if result.is_ok() && tripped.is_some() {
         // Also after a request to stop: the next process would not count the deletions that the replica already has.

@@ -81,7 +81,8 @@ impl Folder {
                 let is_object =
                     if kind.is_dir() { is_folder } else { self.layout.has(&name) || (kind.is_symlink() && is_folder) };
                 if kind.is_dir() && is_folder && entry.file_name().to_str().is_some() {
-                    folders.push(name + "/");
+                    let name = name + "/";
+                    folders.extend((name.starts_with(prefix) || prefix.starts_with(&name)).then_some(name));
                 } else if is_object && name.starts_with(prefix) && *name > *after {
                     names.push(name);
                     if names.len() > PAGE {

@@ -16,7 +16,7 @@ pub(crate) struct History {
     pub archive: ArchiveArgs,
     /// Only this resource (role/dev), kind (role), prefix of keys (/roles/), table, or row (public.accounts/42)
     pub what: Option<String>,
-    /// Begin at this time, or after this position; by default where the journal begins, or at a backup's last snapshot
+    /// Begin at this time, or after this position; by default where the journal begins, or a day back in a backup
     #[arg(long, value_name = "TIME|POSITION")]
     pub since: Option<String>,
     /// End with this time or position

@@ -2,6 +2,7 @@
 
 pub(super) mod capture;
 pub(crate) mod files;
+mod judge;
 pub(crate) mod read;
 pub(super) mod ship;
 
@@ -14,6 +15,7 @@ use driftless_teleport::filter::classes::{self, Class};
 
 use crate::config::{AnyPipeline, Backup, Config, Threshold};
 use crate::ops::direction;
+use crate::ops::local::Local;
 use crate::registry::{codec, converter};
 
 impl Backup {
@@ -34,18 +36,46 @@ pub(crate) fn configured(config: &Config) -> Result<Vec<(AnyPipeline, Backup)>> 
     if all.is_empty() { Err(Error::config(none)) } else { Ok(all) }
 }
 
+/// The file with the time of the last `resume`, for a backup with its [`own_brake`].
+const RESUMED: &str = "resumed";
+
+/// Returns the threshold with which a backup judges the changes itself, because the pipeline has no replica.
+fn own_brake(pipeline: &AnyPipeline) -> Option<Threshold> {
+    match &pipeline.dst {
+        None => pipeline.brake,
+        Some(dst) => (dst.is_topic() && dst.layout() == Layout::Cluster).then(Threshold::default),
+    }
+}
+
+/// Accepts all changes so far for the backups that have no replica. Returns the names of their pipelines.
+///
+/// # Errors
+/// Config, if a pipeline without a destination has not run with this `state_dir`.
+pub(crate) fn resume(config: &Config) -> Result<Vec<String>> {
+    let (mut names, now) = (Vec::new(), jiff::Timestamp::now().to_string());
+    for pipeline in config.sources().filter(|one| one.backup.is_some() && own_brake(one).is_some()) {
+        let local = Local::new(&config.state_dir, &pipeline.name);
+        local.write(RESUMED, &now);
+        if local.read(RESUMED).as_ref() == Some(&now) {
+            names.push(pipeline.name);
+        } else if pipeline.dst.is_none() {
+            let what = format!(
+                "cannot write to {}; run `resume` on the machine that runs the pipeline",
+                local.dir().display()
+            );
+            return Err(Error::config(what));
+        }
+    }
+    Ok(names)
+}
+
 fn uploader(pipeline: &AnyPipeline, backup: &Backup) -> Result<Uploader> {
     let (src, own) = (&*pipeline.src, pipeline.src.registration());
-    // Only the appliers of a topic have a brake, so a restore must judge these changes itself.
-    let fills_topic = src.layout() == Layout::Cluster && pipeline.dst.as_ref().is_some_and(|dst| dst.is_topic());
     let origin = Origin {
         pipeline: if pipeline.is_reversed { direction::back_name(&pipeline.name) } else { pipeline.name.clone() },
         backend: src.backend().to_string(),
         dataset: src.dataset(),
-        threshold: pipeline
-            .brake
-            .or(fills_topic.then(Threshold::default))
-            .map(|brake| (brake.percent, brake.min_items)),
+        threshold: own_brake(pipeline).or(pipeline.brake).map(|brake| (brake.percent, brake.min_items)),
     };
     let items = match src.layout() {
         Layout::Raw => None,

@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::Largest;
 use driftless_core::endpoint::{PipelineOptions, Registration, Settings, SinkEndpoint, SourceEndpoint};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Dataset, Hold, Layout};
+use driftless_core::model::{Dataset, Hold, Layout};
 use driftless_core::telemetry::waits::waiting;
-use driftless_engine::brake::{Brake, Threshold};
+use driftless_engine::brake::Threshold;
+use driftless_journal::Reader;
 use driftless_journal::backup::{Download, Origin, Window};
-use driftless_journal::{Fetched, Reader};
 use jiff::Timestamp;
 
+use super::judge::Judge;
 use crate::config::Backup;
 use crate::ops::shared::Log;
-use crate::registry::{Registry, converter};
+use crate::registry::Registry;
 
 /// Downloads a period of a backup; see [`driftless_journal::backup::Repository::download`].
 pub(crate) async fn download(backup: &Backup, window: Window, may_begin_later: bool) -> Result<Arc<Download>> {
@@ -39,31 +39,13 @@ pub(crate) async fn download_good(backup: &Backup) -> Result<(Arc<Download>, Opt
     Ok((download, judged.map_err(|_| Error::bug("cannot read the backup: the reader has panicked"))??.or(brake.hold)))
 }
 
-/// Passes the changes after `accepted` through the brake. No pipeline has: it had no replica, or that was away.
+/// Passes the changes after `accepted` through the brake. The pipeline has not: it had ended, or its replica was away.
 fn judge(Download { disk, keys, last, .. }: &Download, accepted: Option<Timestamp>) -> Result<Option<Hold>> {
     let has_later = driftless_journal::list(disk)?.iter().any(|segment| segment.latest > accepted);
     let Some((percent, min_items)) = last.origin.threshold.filter(|_| has_later) else { return Ok(None) };
-    let (source, accepted) = (source(&last.origin, None)?, accepted.map(Timestamp::as_microsecond));
-    let converter = converter(source.registration(), source.registration(), source.layout(), &Largest::default())?;
-    let mut brake = Brake::new(converter, Threshold { percent, min_items });
-    brake.is_armed = true;
-    let mut reader = Reader::at_beginning(Arc::clone(disk), keys.clone())?;
-    loop {
-        let (mut batch, mut later) = (Batch::unpooled(), Batch::unpooled());
-        let fetched = reader.next(&mut batch, 1 << 20, u64::MAX)?;
-        for row in batch.rows() {
-            if fetched == Fetched::Run && Some(row.at) > accepted {
-                let table = later.table(row.table);
-                later.push(row.op, row.fresh, table, row.key, row.body, row.at);
-            } else {
-                brake.note(row, false);
-            }
-        }
-        let hold = brake.judge(&mut later, last.written.as_microsecond());
-        if hold.is_some() || matches!(fetched, Fetched::End | Fetched::Torn(_)) {
-            return Ok(hold);
-        }
-    }
+    let reader = Reader::at_beginning(Arc::clone(disk), keys.clone())?;
+    let mut judge = Judge::new(reader, &*source(&last.origin, None)?, Threshold { percent, min_items })?;
+    judge.read(u64::MAX).map(|()| judge.hold(accepted))
 }
 
 impl From<Arc<Download>> for Log {

@@ -4,21 +4,25 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::error::Result;
-use driftless_core::model::commit_time;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Hold, commit_time};
 use driftless_core::source::Fut;
 use driftless_core::telemetry::names;
 use driftless_core::timing::Timing;
 use driftless_engine::status::{BackupStatus, Phase, Status, StatusHandle};
+use driftless_journal::Reader;
 use driftless_journal::backup::{BrakeState, Shipper};
 use driftless_journal::relay::Relay;
 use jiff::Timestamp;
 use metrics::gauge;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{files, uploader};
-use crate::config::{AnyPipeline, Backup};
+use super::judge::Judge;
+use super::{RESUMED, files, own_brake, uploader};
+use crate::config::{AnyPipeline, Backup, Config};
+use crate::ops::local::Local;
 
 /// The backup of a running pipeline.
 pub(in crate::ops) struct Shipping {
@@ -26,14 +30,15 @@ pub(in crate::ops) struct Shipping {
     backup: Backup,
     relay: Arc<Relay>,
     status: StatusHandle,
-    has_replica: bool,
-    /// Whether a brake judges the changes as they come.
-    is_braked: bool,
+    pipeline: AnyPipeline,
+    local: Local,
+    judge: Arc<Mutex<Option<Judge>>>,
 }
 
 impl Shipping {
     /// Opens the backup of a pipeline, if it has one. Connects to nothing.
     pub(in crate::ops) fn open(
+        config: &Config,
         pipeline: &AnyPipeline,
         relay: Option<&Arc<Relay>>,
         status: &StatusHandle,
@@ -45,14 +50,15 @@ impl Shipping {
             backup,
             relay,
             status: status.clone(),
-            has_replica: pipeline.dst.is_some(),
-            is_braked: pipeline.dst.is_some() && pipeline.brake.is_some(),
+            pipeline: pipeline.clone(),
+            local: Local::new(&config.state_dir, &pipeline.name),
+            judge: Arc::default(),
         })))
     }
 
     /// Ships until `work` has ended, and then once more, if the bucket answers at once.
     pub(in crate::ops) async fn during<T>(mut self: Box<Self>, timing: Timing, work: impl Future<Output = T>) -> T {
-        let (status, has_replica, stop) = (self.status.clone(), self.has_replica, CancellationToken::new());
+        let (status, has_replica, stop) = (self.status.clone(), self.pipeline.dst.is_some(), CancellationToken::new());
         status.update(|status| status.backup = Some(BackupStatus { has_replica, complete: None, error: None }));
         let stops = stop.clone().drop_guard();
         let shipping = tokio::spawn(async move {
@@ -81,23 +87,51 @@ impl Shipping {
         }
     }
 
+    /// Judges the journal's new changes, if the backup has its own brake. Returns the first disaster after `resumed`,
+    /// and [`Judge::is_settled`].
+    fn judge(&self, resumed: Option<Timestamp>) -> Fut<'static, Option<(Option<Hold>, bool)>> {
+        let (kept, src) = (Arc::clone(&self.judge), Arc::clone(&self.pipeline.src));
+        let wanted = own_brake(&self.pipeline).zip(self.relay.journal());
+        let judged = tokio::task::spawn_blocking(move || {
+            let (Some((threshold, (disk, keys))), mut kept) = (wanted, kept.lock()) else { return Ok(None) };
+            let through = Reader::settled(&*disk);
+            let mut judge =
+                kept.take().map_or_else(|| Judge::new(Reader::at_beginning(disk, keys)?, &*src, threshold), Ok)?;
+            judge.read(through)?;
+            let judge = kept.insert(judge);
+            Ok(Some((judge.hold(resumed), judge.is_settled())))
+        });
+        Box::pin(async { judged.await.map_err(|_| Error::bug("cannot read the journal: the reader has panicked"))? })
+    }
+
     /// Ships once, and publishes the result. Returns false while there is no snapshot to begin with.
     async fn round(&mut self, complete: Option<Timestamp>) -> bool {
         let ((files, unread), status) = (files::read(&self.backup.files).await, &self.status);
-        let shipped = self
-            .shipper
-            .ship(complete, &files, |brake| {
-                if self.is_braked {
-                    note_brake(&status.get(), brake)
-                }
-            })
-            .await;
-        let error = shipped.as_ref().err().or(unread.first()).map(ToString::to_string);
+        let resumed = self.local.read(RESUMED).and_then(|time| time.parse().ok());
+        let (judged, mut held) = (self.judge(resumed).await, None);
+        let decide = |brake: &mut BrakeState| match &judged {
+            Ok(Some((hold, is_settled))) => {
+                brake.hold = brake.hold.take().filter(|known| Some(known.since) > resumed).or(hold.clone());
+                brake.accepted =
+                    complete.filter(|_| *is_settled && brake.hold.is_none()).or(brake.accepted).max(resumed);
+                held = brake.hold.as_ref().map(|hold| {
+                    format!(
+                        "a restore stops early, because {}; only if the source is right, run `driftless resume`",
+                        hold.damage
+                    )
+                });
+            }
+            _ if self.pipeline.dst.is_some() && self.pipeline.brake.is_some() => note_brake(&status.get(), brake),
+            _ => {}
+        };
+        let shipped = self.shipper.ship(complete, &files, decide).await;
+        let errors = [shipped.as_ref().err(), judged.as_ref().err(), unread.first()].into_iter().flatten();
+        let error = errors.map(ToString::to_string).chain(held).reduce(|all, next| format!("{all}; {next}"));
         let Status { name: pipeline, backup: before, .. } = status.get();
         let (before, complete) = (before.unwrap_or_default(), shipped.as_ref().ok().copied().flatten());
         match (&error, &before.error) {
             (Some(error), None) => {
-                tracing::warn!(pipeline, error, "the backup is incomplete; retrying every few seconds")
+                tracing::warn!(pipeline, error, "the backup needs attention")
             }
             (None, failed) if complete.is_some() && (failed.is_some() || before.complete.is_none()) => {
                 tracing::info!(pipeline, to = %self.backup.location, "the backup follows the journal");

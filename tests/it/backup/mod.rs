@@ -168,22 +168,66 @@ fn a_restore_stops_before_a_disaster_that_nobody_has_accepted() {
             held(site);
         }
         until_shipped(site);
-        // A new process must not forget the hold.
+        // Neither a new snapshot nor a new process must end the hold.
         running.kill();
+        site.done("backup", &[]);
         let _running = case.start();
         let (done, restored) = case.restore(&[]);
         assert_says(&done, 0, &["STOPPING EARLY", "items in users"]);
         assert_same(&good, &restored.dump(now_us()));
         case.source.assert_in(&case.restored(&["--at", "end"]));
-        if more == REPLICA {
-            site.done("resume", &[]);
-            site.until_caught_up(PATIENCE);
-            until_shipped(site);
-            case.source.assert_in(&case.restored(&[]));
-        }
+        assert_says(&case.read("show", &["user/u3"]), 2, &["run: driftless show user/u3 --at"]);
+        site.done("resume", &[]);
+        site.wait("the backup has no hold", PATIENCE, || site.done("backup ls", &[])["hold"].is_null());
+        case.source.assert_in(&case.restored(&[]));
         case.source.unset("/cluster_configuration/name");
         assert_says(&site.run("backup", &[]), 2, &["the source is empty, or not the cluster"]);
     }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn without_a_replica_a_disaster_in_a_gap_is_not_restored_either() {
+    let case = Case::new("hidden", "sqlite", None, "");
+    let (Side::Sqlite(db), good) = (&case.source, case.source.dump(now_us())) else { unreachable!() };
+    case.start().kill();
+    (0..12).for_each(|n| case.source.unset(&user(n)));
+    let within = Timestamp::now().to_string();
+    db.run("delete from events where id < (select max(id) from events)");
+    let _running = case.start();
+    case.site.until("the status says so", PATIENCE, |status| status["reason"].to_string().contains("driftless resume"));
+    assert_same(&good, &case.restored(&[]).dump(now_us()));
+    assert_says(&case.restore(&["--at", &within]).0, 2, &["it has nothing between"]);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_lost_end_of_the_log_and_a_removed_snapshot_are_noticed() {
+    let case = Case::new("removed", "sqlite", None, "");
+    let times = [(); 3].map(|()| case.site.done("backup", &[])["at"].as_str().unwrap().to_owned());
+    sh(&case.site, "rm bucket/log/*[23].*");
+    assert_says(&case.site.run("backup verify", &[]), 4, &["are missing"]);
+    assert_says(&case.restore(&[]).0, 1, &[&format!("--at {}", times[0])]);
+    let _running = case.start();
+    sh(&case.site, "mv bucket/snapshots stolen");
+    case.site.wait("the writer notices", PATIENCE, || case.site.log().contains("someone has removed"));
+    until_shipped(&case.site);
+    case.source.assert_in(&case.restored(&[]));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_killed_restore_continues_although_the_backup_has_grown() {
+    let case = Case::new("resumed", "sqlite", None, "memory: 16MiB");
+    case.source.put_much(5_000, "/apps/middle");
+    let at = case.site.done("backup", &[])["at"].as_str().unwrap().to_owned();
+    let folder = case.site.folder().join("half");
+    let options = ["-i", "identity", "--to", &format!("sqlite://{}", folder.display())];
+    case.site.spawn_until(case.site.command("restore", &options), "commit-landed", 2).kill();
+    case.site.done("backup", &[]);
+    assert_says(&case.site.run("restore", &options), 2, &[&format!("`restore --at {at}` is not finished")]);
+    case.site.done("restore", &[&options[..], &["--at", &at]].concat());
+    case.source.assert_in(&Side::sqlite(&folder, None));
 }
 
 #[test]

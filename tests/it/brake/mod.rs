@@ -412,10 +412,8 @@ fn raw_tables_may_have_the_brake() {
 fn a_stop_just_after_a_trip_records_the_hold() {
     let (case, running) = Case::sqlite("held-stop", "");
     running.stop(PATIENCE);
-    case.source.set("/locks/before", LOCK);
     (0..12).for_each(|n| case.source.unset(&user(n)));
-    // These changes are one batch, so the brake has tripped when the lock is committed.
-    let running = case.site.start_until("commit-built", 1);
+    let running = case.site.start_until("brake-tripped", 1);
     running.tell_to_stop();
     running.thaw();
     assert!(running.ended(PATIENCE).success(), "{}", case.site.log());

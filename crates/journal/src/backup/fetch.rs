@@ -82,6 +82,21 @@ impl<'r> Search<'r> {
         Ok(())
     }
 
+    /// Returns a snapshot that was begun after the last entry that is left. It proves that the log was longer.
+    pub(super) async fn orphan(&self) -> Result<Option<&str>> {
+        let is_needed = |last: &&Entry| self.window.until.is_none_or(|until| last.complete < Some(until));
+        let Some(last) = self.catalog.entries.values().next_back().filter(is_needed) else { return Ok(None) };
+        for (name, parts) in &self.parts {
+            if snapshot_of(name)
+                .is_some_and(|(number, time)| number > last.number + 1 && time.as_second() >= last.written.as_second())
+                && self.repository.header(parts[0].clone()).await?.is_some()
+            {
+                return Ok(Some(name));
+            }
+        }
+        Ok(None)
+    }
+
     async fn read_from(&mut self, number: u64) -> Result<()> {
         let (after, end) = (before(number), std::mem::replace(&mut self.start, number));
         let mut log = self.repository.entries(Some(&self.id), self.repository.log_until(&after, end));
@@ -110,10 +125,16 @@ impl<'r> Search<'r> {
     }
 
     /// Returns the plan for the whole window, or an error that names what the backup does prove.
-    fn plan(&self) -> Result<Plan<'_>> {
+    async fn plan(&self) -> Result<Plan<'_>> {
         const DAMAGED: &str = "objects are missing or damaged, as `driftless backup verify` shows";
+        let has_end = self.orphan().await?.is_none();
         let error = match (self.catalog.plan(self.window), self.earliest()) {
-            (Some(plan), _) if !plan.falls_short => return Ok(plan),
+            (Some(plan), _) if !plan.falls_short && has_end => match self.catalog.gap(&plan, self.window) {
+                None => return Ok(plan),
+                Some([from, to]) => {
+                    Error::config(format!("it has nothing between {from} and {to}; give one of these times"))
+                }
+            },
             (Some(Plan { last, snapshot, .. }), _) => {
                 let proven = last.complete.map_or(snapshot.time, |complete| complete.max(snapshot.time));
                 Error::corrupt(format!("{DAMAGED}; for the last moment before that, restore with `--at {proven}`"))
@@ -195,7 +216,7 @@ impl Repository {
             if may_begin_later {
                 search.window.since = window.since.and(window.since.max(search.earliest()));
             }
-            let plan = search.plan()?;
+            let plan = search.plan().await?;
             if let Some(download) = Box::pin(search.download(&plan)).await? {
                 return Ok(download);
             }

@@ -82,6 +82,7 @@ impl Repository {
         }
         (report.snapshots, search.catalog.damaged_snapshots) = (snapshots.len(), damaged);
         search.read().await?;
+        report.damage.extend(search.orphan().await?.map(|name| format!("the entries before {name} are missing")));
         report.complete = search.catalog.plan(Window::default()).and_then(|plan| plan.last.complete);
         report.damage.extend(report.complete.is_none().then(|| "no snapshot can be restored".to_owned()));
         Ok(report)

@@ -52,6 +52,15 @@ impl Catalog {
         Some(Plan { falls_short, ..best })
     }
 
+    /// Returns the ends of the gap between `plan` and the next series, if the one moment of `window` lies there.
+    pub(super) fn gap(&self, plan: &Plan<'_>, window: Window) -> Option<[Timestamp; 2]> {
+        let is_covered = |at| plan.entries.iter().any(|entry| entry.complete.max(entry.latest) >= Some(at));
+        let at = window.since.filter(|at| window.until == Some(*at) && !is_covered(*at))?;
+        let later = self.within(Window::default()).map(|(_, snapshot)| snapshot.time).filter(|time| *time > at);
+        let end = plan.entries.iter().filter_map(|entry| entry.complete.max(entry.latest)).max();
+        Some([end?, later.min()?])
+    }
+
     /// Returns the entries whose snapshot is early enough for `window`.
     pub(super) fn within(&self, window: Window) -> impl Iterator<Item = (&Entry, &SnapshotInfo)> {
         let all = self.entries.values().filter_map(|entry| Some((entry, entry.snapshot.as_ref()?)));

@@ -8,19 +8,19 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Batch, commit_time};
 use driftless_core::pages::any_row;
+use futures_util::TryStreamExt as _;
 use jiff::Timestamp;
 
-use super::format::{BrakeState, Entry, OBJECT_BYTES, Resume, SavedFile, Start};
+use super::format::{BrakeState, Entry, OBJECT_BYTES, Resume, SavedFile, SnapshotInfo, Start};
 use super::lines::Encoder;
 use super::upload::Uploader;
 use crate::past::Pages;
 use crate::relay::{Relay, blocking};
 use crate::{Fetched, Note, Reader, Snapshot, snapshots};
 
-/// LIMIT: rounds without a change after which an empty entry proves to a reader that nothing has happened.
+/// LIMIT: rounds without a change after which an empty entry proves to a reader that nothing has happened. The
+/// writer checks as often that the bucket still has its snapshot.
 const IDLE_ROUNDS: u32 = 6;
-/// LIMIT: rounds after which the writer checks that the bucket still has its snapshot and its last entry.
-const SESSION_ROUNDS: u32 = 60;
 
 /// Ships one journal.
 pub struct Shipper {
@@ -57,9 +57,17 @@ impl Shipper {
         &mut self,
         complete: Option<Timestamp>,
         files: &[SavedFile],
-        brake: impl Fn(&mut BrakeState),
+        mut brake: impl FnMut(&mut BrakeState),
     ) -> Result<Option<Timestamp>> {
-        let session = match self.session.take().filter(|session| session.rounds < SESSION_ROUNDS) {
+        let mut open = self.session.take();
+        let due = open.as_ref().filter(|open| open.rounds.is_multiple_of(IDLE_ROUNDS));
+        if let Some(SnapshotInfo { name, parts, .. }) = due.and_then(|open| open.entry.snapshot.clone())
+            && self.uploader.repository.store.list(&name, "").try_collect::<Vec<_>>().await?.len() < parts
+        {
+            tracing::error!(name, "someone has removed the newest snapshot of the backup; shipping it again");
+            open = None;
+        }
+        let session = match open {
             None => Box::pin(self.connect()).await?,
             open => open,
         };
@@ -118,7 +126,7 @@ impl Shipper {
         let (mut recent, parts) = self.uploader.connect().await?;
         let (mut seen, skips_damage) = (HashSet::new(), self.damaged.take().is_some_and(|frame| frame < began));
         recent.retain(|entry| {
-            let is_listed = |own: &super::SnapshotInfo| parts.get(&own.name).is_some_and(|all| all.len() >= own.parts);
+            let is_listed = |own: &SnapshotInfo| parts.get(&own.name).is_some_and(|all| all.len() >= own.parts);
             seen.insert(entry.series.clone()) && entry.snapshot.iter().all(is_listed) && !skips_damage
         });
         let ((disk, keys), first) = (journal, self.uploader.new_series());

@@ -180,7 +180,7 @@ impl Relay {
     }
 
     /// Returns the journal and its keys, once this process writes it.
-    pub(crate) fn journal(&self) -> Option<(Arc<dyn Disk>, Keys)> {
+    pub fn journal(&self) -> Option<(Arc<dyn Disk>, Keys)> {
         Some((Arc::clone(self.disk.get()?), self.settings.keys.clone()))
     }
 

@@ -63,7 +63,8 @@ pub fn policy(side: &Settings, user: User) -> Option<Value> {
 }
 
 /// Returns the commands after which nobody can delete a new object of an S3 bucket for 30 days.
-pub(super) fn lock(bucket: &str) -> [String; 2] {
+pub(super) fn lock(S3 { bucket, endpoint, .. }: &S3) -> [String; 2] {
+    let bucket = endpoint.as_ref().map_or_else(|| bucket.clone(), |url| format!("{bucket} --endpoint-url {url}"));
     let rule =
         json!({"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 30}}});
     [
@@ -76,7 +77,7 @@ pub(super) fn lock(bucket: &str) -> [String; 2] {
 pub fn protection(side: &Settings) -> Option<(String, [String; 2])> {
     Some(match &side.location {
         Location::Folder(_) => return None,
-        Location::S3(S3 { bucket, .. }) => (policy(side, User::Shipper)?.to_string(), lock(bucket)),
+        Location::S3(bucket) => (policy(side, User::Shipper)?.to_string(), lock(bucket)),
         Location::Gcs { bucket, .. } => (
             "roles/storage.objectCreator and roles/storage.objectViewer".to_owned(),
             ["--retention-period=30d", "--lock-retention-period"]

@@ -268,7 +268,12 @@ impl Objects for Bucket {
                 (true, Some(s3)) if self.settings.layout == Layout::Recordings => {
                     Vec::from_iter(s3.unversioned().await)
                 }
-                (true, Some(s3)) if self.settings.layout == Layout::Backup => Vec::from_iter(s3.unlocked().await),
+                (true, Some(s3))
+                    if self.settings.layout == Layout::Backup
+                        && let Location::S3(bucket) = &self.settings.location =>
+                {
+                    Vec::from_iter(s3.unlocked(bucket).await)
+                }
                 (true, _) => Vec::new(),
             })
         })

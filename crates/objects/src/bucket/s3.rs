@@ -262,11 +262,11 @@ impl Requests {
     }
 
     /// Returns a warning unless the bucket is known to lock new objects.
-    pub(super) async fn unlocked(&self) -> Option<Finding> {
+    pub(super) async fn unlocked(&self, bucket: &S3) -> Option<Finding> {
         let answer = self.send("read the object lock", Method::GET, &[("object-lock", "")], "").await;
         let what = format!("bucket {} shows no default retention, so an intruder could delete the backup", self.bucket);
         let is_locked = answer.is_ok_and(|answer| answer.contains("<Mode>"));
-        (!is_locked).then(|| Finding::warning(what, super::iam::lock(&self.bucket).join(" && ")))
+        (!is_locked).then(|| Finding::warning(what, super::iam::lock(bucket).join(" && ")))
     }
 
     /// Returns a warning if versioning is off. Returns `None` if it is on, or if the request fails.

@@ -51,7 +51,7 @@ impl Setter<'_> {
             // Teleport cannot decode a single value where it expects a list, and writes an empty list as null.
             let new: &[&str] = match text.as_bytes().first() {
                 Some(b'[') if !with.starts_with('[') => &["[", with, "]"],
-                Some(b'n') if !with.starts_with('[') => &[text],
+                Some(b'n') if with.starts_with('"') => &[text],
                 _ => &[with],
             };
             self.out.extend(new.iter().flat_map(|part| part.bytes()));

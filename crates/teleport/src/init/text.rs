@@ -120,6 +120,9 @@ pub fn side_of(uri: &str, dataset: Dataset) -> Result<String> {
             "it must be sqlite:///DIR, postgresql://…, dynamodb://TABLE?region=… or etcd://HOST/PREFIX",
         ));
     }
+    if uri.ends_with("/sqlite.db") {
+        return Err(Error::config("it must name the folder; leave out /sqlite.db"));
+    }
     let layout = match dataset {
         Dataset::Cluster => "teleport",
         Dataset::Audit => "audit",
