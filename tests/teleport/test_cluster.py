@@ -59,11 +59,11 @@ class TestCluster(Sandbox):
         home.wait()
         since = self.record(home)
         replay = ("replay", "--test-cluster", "--pseudonyms", "key", "--since", since, "--speed", "10x")
-        for production in ("home", "replica"):
+        for production, why in (("home", "the same SQLite file"), ("replica", "is no test cluster")):
             self.aim(production)
             refused = self.driftless(*replay)
             self.assertFalse(refused.succeeds())
-            self.assertIn("is no test cluster", str(refused))
+            self.assertIn(why, str(refused))
         home.stop()
 
         test.start()
