@@ -26,6 +26,7 @@ pub use driftless_core::model::Level;
 pub use driftless_dynamodb as dynamodb;
 pub use driftless_engine::admit::Permissions;
 pub use driftless_engine::reason::Reason;
+pub use driftless_engine::status::BackupStatus;
 #[cfg(feature = "etcd")]
 pub use driftless_etcd as etcd;
 #[cfg(feature = "postgresql")]

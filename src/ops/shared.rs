@@ -42,7 +42,9 @@ pub(crate) fn folders(config: &Config, pipeline: &Pipeline) -> Vec<Local> {
 pub(crate) fn memory_share(config: &Config) -> usize {
     let leads = |one: &&Pipeline| one.is_journaled() && one.shares.first().is_none_or(|first| *first == one.name);
     let shares = config.pipelines.len() + config.backup_pipelines.len() + config.pipelines.iter().filter(leads).count();
-    usize::try_from(config.memory / shares.max(1) as u64).unwrap_or(usize::MAX)
+    // LIMIT: the objects that a backup has in flight.
+    let backups = config.sources().filter(|one| one.backup.is_some()).count() as u64 * (64 << 20);
+    usize::try_from((config.memory - backups.min(config.memory / 2)) / shares.max(1) as u64).unwrap_or(usize::MAX)
 }
 
 /// Creates the reader of a pipeline's source. `name` is the name under which the source was opened. The reader takes

@@ -57,6 +57,9 @@ class Backup(Sandbox):
         restored = home.names("roles")
         loss = lost_at - min((at for name, at in created.items() if name not in restored), default=lost_at)
         self.assertLessEqual(loss, MAX_LOSS)
+        # An agent announces itself only at its start, and every seven minutes.
+        node.end()
+        node = cluster.start_node(self)
         until("the old certificate opens a session", lambda: tsh(self, "alice", "ssh", "root@node", "true").succeeds(), node)
 
         roles = self.call("bash", "-o", "pipefail", "-c",

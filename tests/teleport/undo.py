@@ -34,6 +34,8 @@ class Undo(Sandbox):
             before = until(f"{name} exists", lambda: self.spec(name))
             self.home.tctl("rm", name)
             until(f"{name} is gone", lambda: not self.spec(name))
+            # `tctl create` asks the auth server's cache, which `--with-secrets` does not.
+            until("the cache knows that", lambda: name not in [f"user/{one}" for one in self.home.names("users")])
             until("the history has that", lambda: "deleted" in self.driftless("history", name).output(), run)
 
             asked = self.driftless("show", name)

@@ -17,7 +17,7 @@ use super::plan::{Catalog, Plan, Window};
 use super::repository::{Header, Logged, OBJECTS, Parts, Repository, before};
 use super::seal::Keyring;
 use crate::relay::blocking;
-use crate::{Disk, Folder, KEY, Key, Keys, Options, Writer};
+use crate::{Disk, Folder, KEY, Key, Keys, Options, Pack, Writer};
 
 /// LIMIT: how far beyond the window a reader looks for the entries of a slower writer.
 const MARGIN: SignedDuration = SignedDuration::from_mins(5);
@@ -240,8 +240,11 @@ fn begin(last: &Entry, id: u64, now: Micros) -> Result<(Download, Writer)> {
     aws_lc_rs::rand::fill(&mut key).map_err(|_| Error::transient("cannot get random bytes"))?;
     let (disk, keys): (Arc<dyn Disk>, _) =
         (Arc::new(Folder::own(&folder.path().join("journal"))?), Keys::new(Key::new(&key)));
-    let (writer, _) =
-        Writer::open(Arc::clone(&disk), Options { keys: keys.clone(), ..Options::new(&last.origin.backend) })?;
+    // To compress the rows again would make a restore a quarter slower.
+    let (writer, _) = Writer::open(
+        Arc::clone(&disk),
+        Options { keys: keys.clone(), pack: Pack::Never, ..Options::new(&last.origin.backend) },
+    )?;
     let mut first = Batch::unpooled();
     first.begin(&own_partition(), Position::at("0"), Steps::Ordinal);
     first.resume_at(Position::at("0"));
