@@ -121,8 +121,9 @@ impl Shipping {
                     )
                 });
             }
-            _ if self.pipeline.dst.is_some() && self.pipeline.brake.is_some() => note_brake(&status.get(), brake),
-            _ => {}
+            _ if own_brake(&self.pipeline).is_some() => {}
+            // Also if the brake is off, so that an earlier hold ends.
+            _ => note_brake(&status.get(), brake),
         };
         let shipped = self.shipper.ship(complete, &files, decide).await;
         let errors = [shipped.as_ref().err(), judged.as_ref().err(), unread.first()].into_iter().flatten();
