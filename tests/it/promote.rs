@@ -288,7 +288,7 @@ fn last_changes_remove_the_authorities(brake: bool) {
     let sink = SqliteDb::at(folder.path().join("dst"));
     let site = Site::new(
         "promote-wiped",
-        &format!("src: {}\ndst: {}\nbrake: {{ enabled: {brake} }}", source.yaml(), sink.yaml()),
+        &format!("name: captured\nsrc: {}\ndst: {}\nbrake: {{ enabled: {brake} }}", source.yaml(), sink.yaml()),
     );
     capture_one_change(&site, |item| {
         cluster_items()
