@@ -161,6 +161,8 @@ fn a_restore_stops_before_a_disaster_that_nobody_has_accepted() {
     for (name, more) in [("held", REPLICA), ("alone", "")] {
         let case = Case::new(name, "postgresql", None, more);
         let (running, site) = (case.start(), &case.site);
+        // The brake of a replica is armed only once that is consistent.
+        site.until("the pipeline is consistent", PATIENCE, |status| status["consistent"] == true);
         case.source.set("/apps/last", "{}");
         let good = case.source.dump(now_us());
         (0..12).for_each(|n| case.source.unset(&user(n)));
