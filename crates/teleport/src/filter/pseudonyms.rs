@@ -131,22 +131,27 @@ impl Pseudonyms {
             resource["kind"].as_str(),
             Some("user" | "user_login_state" | "access_list" | "access_list_member")
         );
-        self.walk(&mut resource, is_named, "", "");
+        self.walk(&mut resource, is_named);
         *out = resource.to_string().into_bytes();
         Ok(true)
     }
 
-    fn walk(&self, value: &mut Value, is_named: bool, parent: &str, field: &str) {
-        match value {
-            Value::Array(all) => all.iter_mut().for_each(|one| self.walk(one, is_named, parent, field)),
-            Value::Object(all) => all.iter_mut().for_each(|(name, one)| self.walk(one, is_named, field, name)),
-            Value::String(text) if !text.is_empty() => match content(is_named, parent, field) {
-                Content::Name => *text = self.name(text),
-                Content::Prose => "redacted".clone_into(text),
-                Content::Predicate => *text = self.predicate(text),
-                Content::Other => {}
-            },
-            _ => {}
+    // Not recursive: if a call passes `field` on as `parent`, the constant propagation of LLVM 22.1.2 (Rust 1.95.0)
+    // takes `parent` to be always empty, and an optimised build lets real names through.
+    fn walk(&self, resource: &mut Value, is_named: bool) {
+        let mut pending = vec![(resource, "", "")];
+        while let Some((value, parent, field)) = pending.pop() {
+            match value {
+                Value::Array(all) => pending.extend(all.iter_mut().map(|one| (one, parent, field))),
+                Value::Object(all) => pending.extend(all.iter_mut().map(|(name, one)| (one, field, name.as_str()))),
+                Value::String(text) if !text.is_empty() => match content(is_named, parent, field) {
+                    Content::Name => *text = self.name(text),
+                    Content::Prose => "redacted".clone_into(text),
+                    Content::Predicate => *text = self.predicate(text),
+                    Content::Other => {}
+                },
+                _ => {}
+            }
         }
     }
 
