@@ -179,12 +179,7 @@ mod tests {
         for (op, key, body) in rows {
             batch.push(*op, false, table, key.as_bytes(), body, 0);
         }
-        let (batch, mut changes) = (Arc::new(batch), Changes::default());
-        let held = changes.hold(&batch);
-        for index in 0..rows.len() {
-            changes.pick(held, u32::try_from(index).unwrap());
-        }
-        changes
+        Changes::of(&Arc::new(batch))
     }
 
     fn teleport() -> Keys {

@@ -78,13 +78,10 @@ impl PastRun<'_> {
         let claim = Claim { pipeline, lane: 0, owner, scope, seen_epoch: None, seen_commit: None, foreign: true };
         let (lane, mut writer) = sink.claim(&claim).await?;
         for (number, keys) in (lane.number + 1..).zip(keys.chunks(sink.limits().changes)) {
-            let (mut rows, mut changes) = (Batch::unpooled(), Changes::default());
+            let mut rows = Batch::unpooled();
             let table = rows.table(&Arc::default());
             keys.iter().for_each(|key| rows.push(Op::Delete, false, table, key, b"", 0));
-            let batch = changes.hold(&Arc::new(rows));
-            for index in 0..keys.len() as u32 {
-                changes.pick(batch, index);
-            }
+            let changes = Changes::of(&Arc::new(rows));
             writer
                 .commit(Arc::new(Commit { number, changes, forget: Vec::new(), upto: Checkpoint::default() }))
                 .await?;

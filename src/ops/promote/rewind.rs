@@ -159,13 +159,10 @@ async fn compare(
 }
 
 async fn add(scratch: &Route, kept: &Kept) -> Result<()> {
-    let (mut rows, mut changes) = (Batch::unpooled(), Changes::default());
+    let mut rows = Batch::unpooled();
     let table = rows.table(&Arc::default());
     kept.iter().for_each(|(key, body)| rows.push(Op::Put, false, table, key, body, 0));
-    let batch = changes.hold(&Arc::new(rows));
-    for index in 0..kept.len() as u32 {
-        changes.pick(batch, index);
-    }
+    let changes = Changes::of(&Arc::new(rows));
     let (pipeline, owner, scope) = (scratch.id.clone(), Owner("promote".into()), scratch.scope.clone());
     let claim = Claim { pipeline, lane: 0, owner, scope, seen_epoch: None, seen_commit: None, foreign: true };
     let (lane, mut writer) = scratch.sink.sink.claim(&claim).await?;

@@ -28,6 +28,16 @@ struct Pick {
 }
 
 impl Changes {
+    /// Returns all changes of `batch`, in its order.
+    pub fn of(batch: &Arc<Batch>) -> Self {
+        let mut changes = Self::default();
+        let held = changes.hold(batch);
+        for index in 0..batch.len() as u32 {
+            changes.pick(held, index);
+        }
+        changes
+    }
+
     /// Keeps a batch alive, so that its changes can be picked. Returns the number of the batch for [`Changes::pick`].
     pub fn hold(&mut self, batch: &Arc<Batch>) -> u32 {
         let held = self.batches.iter().rposition(|held| Arc::ptr_eq(held, batch));

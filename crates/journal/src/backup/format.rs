@@ -53,6 +53,13 @@ pub struct Entry {
     pub(super) resume: Option<Resume>,
 }
 
+impl Entry {
+    /// Returns the latest moment that this entry covers.
+    pub(super) fn end(&self) -> Option<Timestamp> {
+        self.complete.max(self.latest)
+    }
+}
+
 /// The pipeline that has written an entry.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Origin {

@@ -39,7 +39,7 @@ impl Catalog {
     pub(super) fn plan(&self, window: Window) -> Option<Plan<'_>> {
         // No moment is later than the last entry, whatever an earlier writer's clock has said.
         let end = self.entries.values().next_back()?.written.min(window.until.unwrap_or(Timestamp::MAX));
-        let reach = |entry: &Entry| entry.complete.max(entry.latest).min(Some(end));
+        let reach = |entry: &Entry| entry.end().min(Some(end));
         let snapshots: BTreeMap<_, _> =
             self.within(window).map(|(entry, snapshot)| (&snapshot.name, (&entry.series, snapshot))).collect();
         let plans = snapshots.into_values().filter_map(|(series, snapshot)| self.follow(series, snapshot));
@@ -54,11 +54,10 @@ impl Catalog {
 
     /// Returns the ends of the gap between `plan` and the next series, if the one moment of `window` lies there.
     pub(super) fn gap(&self, plan: &Plan<'_>, window: Window) -> Option<[Timestamp; 2]> {
-        let is_covered = |at| plan.entries.iter().any(|entry| entry.complete.max(entry.latest) >= Some(at));
-        let at = window.since.filter(|at| window.until == Some(*at) && !is_covered(*at))?;
+        let end = plan.entries.iter().filter_map(|entry| entry.end()).max()?;
+        let at = window.since.filter(|at| window.until == Some(*at) && end < *at)?;
         let later = self.within(Window::default()).map(|(_, snapshot)| snapshot.time).filter(|time| *time > at);
-        let end = plan.entries.iter().filter_map(|entry| entry.complete.max(entry.latest)).max();
-        Some([end?, later.min()?])
+        Some([end, later.min()?])
     }
 
     /// Returns the entries whose snapshot is early enough for `window`.

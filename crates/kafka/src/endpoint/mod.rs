@@ -69,8 +69,8 @@ fn open(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>) -> Result<(Str
     let (topic, options) = (Arc::clone(&settings.topic), &settings.topic.options);
     // The default group's name includes the destination. Two destinations in one group would each get only some of the
     // partitions.
-    let destination =
-        serde_json::json!([destination(pipeline)?.backend().0, destination(pipeline)?.storage()]).to_string();
+    let sink = destination(pipeline)?;
+    let destination = serde_json::json!([sink.backend().0, sink.storage()]).to_string();
     let destination = uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, destination.as_bytes()).as_fields().0;
     topic.open(&format!("{}.{destination:08x}", Slice::pipeline(pipeline.name)))?;
     Ok((format!("kafka {} {}", options.connection.brokers, options.topic), topic))
