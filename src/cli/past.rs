@@ -1,5 +1,6 @@
 //! `replay` and `restore`: handles signals, shows progress and prints the last line of output.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
@@ -21,7 +22,6 @@ use crate::cli::{progress, signals, test_cluster};
 use crate::config::{Config, Pipeline, aimed};
 use crate::ops::backup::{files, read};
 use crate::ops::journal::Bound;
-use crate::ops::local::Local;
 use crate::ops::outcome::{PlannedChanges, Replayed, Restored};
 use crate::ops::replay::{self, ReplayOptions, dry_run};
 use crate::ops::restore;
@@ -45,13 +45,12 @@ pub(super) async fn replay(archive: Archive, options: &Replay, printer: Printer)
     if let Some(next) = download.as_ref().and_then(|download| download.continues) {
         tracing::warn!("the replay ends early, at a gap in the backup; that goes on with a snapshot of {next}");
     }
-    let (config, backup) = aim(&archive, download, options.to.as_deref())?;
+    let (config, logs) = aim(&archive, download, options.to.as_deref(), options.test_cluster)?;
     let config =
         if options.test_cluster { test_cluster::configure(config, options.pseudonyms.as_deref())? } else { config };
     if options.dry_run {
         for pipeline in &config.pipelines {
-            let (whole, planned) =
-                dry_run(&config, pipeline, &open(&config, pipeline, backup.as_ref(), "replay")?, &wanted).await?;
+            let (whole, planned) = dry_run(&config, pipeline, &logs[&pipeline.name], &wanted).await?;
             let mut value = to_json(&whole)?;
             value["classes"] = to_json(&planned)?;
             printer.event("dry_run", &value, &dry_run_text(&whole, &planned))?;
@@ -59,7 +58,7 @@ pub(super) async fn replay(archive: Archive, options: &Replay, printer: Printer)
         return Ok(Exit::Done);
     }
     let stop = signals::listen()?;
-    each(&config, backup.as_ref(), "replay", printer, replayed, async |pipeline, log, status| {
+    each(&config, &logs, "replay", printer, replayed, async |pipeline, log, status| {
         Box::pin(replay::replay(&config, pipeline, log, &wanted, status, stop.clone())).await
     })
     .await
@@ -103,12 +102,12 @@ pub(super) async fn restore(archive: Archive, options: &Restore, printer: Printe
             )?;
         }
     }
-    let ((config, backup), stop) = (aim(&archive, download, options.to.as_deref())?, signals::listen()?);
-    each(&config, backup.as_ref(), "restore", printer, restored, async |pipeline, log, status| {
+    let ((config, logs), stop) = (aim(&archive, download, options.to.as_deref(), false)?, signals::listen()?);
+    each(&config, &logs, "restore", printer, restored, async |pipeline, log, status| {
         let restored =
             Box::pin(restore::restore(&config, pipeline, log, &at, options.force, status, stop.clone())).await?;
         if restored.is_some()
-            && backup.is_some()
+            && log.download.is_some()
             && pipeline.dst.layout() == Layout::Cluster
             && pipeline.rules.is_empty()
         {
@@ -143,41 +142,38 @@ async fn describe_cluster(config: &Config, pipeline: &Pipeline, printer: Printer
     printer.event("cluster", &json!({ "cluster": found.cluster, "pins": pins }), &line(text))
 }
 
-/// Returns the pipelines that write the history to their destinations, and the backup as a journal.
-fn aim(archive: &Archive, download: Option<Arc<Download>>, to: Option<&str>) -> Result<(Config, Option<Log>)> {
-    let (pipelines, log) = match download.map(|download| archive.reader_of(download)).transpose()? {
+/// The history of each pipeline, by its name.
+type Logs = BTreeMap<String, Log>;
+
+/// Returns the pipelines that write their history to their destinations. For a `test_cluster`, only those of a
+/// cluster's state.
+fn aim(
+    archive: &Archive,
+    download: Option<Arc<Download>>,
+    to: Option<&str>,
+    test_cluster: bool,
+) -> Result<(Config, Logs)> {
+    let (sources, backup) = match download.map(|download| archive.reader_of(download)).transpose()? {
         Some((pipeline, log)) => (vec![pipeline], Some(log)),
         None if to.is_some() => (archive.one_source()?, None),
         None => (archive.config.sources().collect(), None),
     };
-    let pipelines = pipelines.into_iter().map(|one| aimed(one, to, archive.config.timing)).collect::<Result<_>>()?;
-    Ok((Config { pipelines, ..archive.config.clone() }, log))
-}
-
-/// Opens the history of a pipeline. Fails if there is none, or if it belongs to another source.
-fn open(config: &Config, pipeline: &Pipeline, backup: Option<&Log>, verb: &str) -> Result<Log> {
-    if let Some(backup) = backup {
-        return Ok(backup.clone());
+    let (mut config, mut logs) = (Config { pipelines: Vec::new(), ..archive.config.clone() }, Logs::new());
+    for source in sources.iter().filter(|one| !test_cluster || one.src.layout() == Layout::Cluster) {
+        config.pipelines.push(aimed(source.clone(), to, config.timing)?);
+        let log = match &backup {
+            Some(backup) => backup.clone(),
+            None => Log::history_of(&archive.config, source)?,
+        };
+        logs.insert(source.name.clone(), log);
     }
-    let log = Log::of(config, pipeline)?;
-    // Two configurations without a `name` use the same journal, which holds the changes of only one source.
-    let captured = Local::new(&config.state_dir, pipeline.reader.as_str()).sides();
-    let captured = captured.lines().next().unwrap_or_default();
-    let source = config.open_source(pipeline)?;
-    if pipeline.has_default_name() && !captured.is_empty() && captured != source.place {
-        return Err(Error::config(format!(
-            "cannot {verb} {}: the journal belongs to {captured}, but `src` is {}; set `name` and `state_dir` to \
-             those of the pipeline that wrote the journal",
-            pipeline.name, source.place
-        )));
-    }
-    Ok(log)
+    Ok((config, logs))
 }
 
 /// Runs `work` for each pipeline, and shows its progress and its result. Fails if `work` was stopped before its end.
 async fn each<T: Serialize>(
     config: &Config,
-    backup: Option<&Log>,
+    logs: &Logs,
     verb: &str,
     printer: Printer,
     to_text: fn(&T, f64) -> String,
@@ -187,8 +183,7 @@ async fn each<T: Serialize>(
         let begun = Instant::now();
         let name = &pipeline.name;
         let status = StatusHandle::new(name);
-        let log = open(config, pipeline, backup, verb)?;
-        let working = Box::pin(work(pipeline, &log, status.clone()));
+        let working = Box::pin(work(pipeline, &logs[name], status.clone()));
         let done = progress::during(vec![status], !printer.json, working).await?.ok_or_else(|| {
             let only = if config.pipelines.len() > 1 { format!(" with `-p {name}`") } else { String::new() };
             Error::transient(format!(

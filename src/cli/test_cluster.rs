@@ -6,16 +6,14 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Layout;
 use driftless_teleport::filter::pseudonyms::Pseudonyms;
 use driftless_teleport::filter::rules::Profile;
 use uuid::Uuid;
 
 use crate::config::Config;
 
-/// Keeps the pipelines of a cluster's state, and lets through only what a test cluster may have.
+/// Lets through only what a test cluster may have.
 pub(super) fn configure(mut config: Config, key_file: Option<&Path>) -> Result<Config> {
-    config.pipelines.retain(|pipeline| pipeline.src.layout() == Layout::Cluster);
     if config.pipelines.is_empty() {
         return Err(Error::config(
             "cannot fill a test cluster: no pipeline copies a cluster's state; choose one that does",

@@ -34,7 +34,7 @@ fn journals(archive: &Archive, args: &ArchiveArgs) -> Result<Vec<(AnyPipeline, L
             tracing::warn!("this history lacks the time after a failover; for that, add -p {back}");
         }
     }
-    chosen.into_iter().map(|one| Log::of(config, &one).map(|log| (one, log))).collect()
+    chosen.into_iter().map(|one| Log::history_of(config, &one).map(|log| (one, log))).collect()
 }
 
 fn with_day_before(window: Window) -> Window {

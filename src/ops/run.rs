@@ -78,7 +78,9 @@ impl OpenJob {
         let name = self.status.get().name;
         let work = Box::pin(of_pipeline(name.as_str().into(), async {
             match self.sides {
-                Sides::Backup(reader, _) => Box::pin(capture::run(config, &reader, &self.status, stop)).await,
+                Sides::Backup(reader, sides) => {
+                    Box::pin(capture::run(config, &reader, &sides, &self.status, stop)).await
+                }
                 Sides::Rows(route) => {
                     let watch = Box::pin(pins::watch(&route, self.status.clone()));
                     tokio::select! {

@@ -137,6 +137,25 @@ impl Log {
         Ok(Self { name: name.to_owned(), pipelines, folder, disk, keys: keys(pipeline)?, download: None })
     }
 
+    /// Opens the journal like [`Log::of`], for a command that takes it as the history of `src`.
+    ///
+    /// # Errors
+    /// Also Config, if the journal belongs to another source: two configurations without a `name` use the same folder.
+    pub(crate) fn history_of(config: &Config, pipeline: &Pipeline<impl Destination>) -> Result<Self> {
+        let log = Self::of(config, pipeline)?;
+        let sides = Local::new(&config.state_dir, &pipeline.reader).sides();
+        let Some(captured) = sides.lines().next().filter(|_| pipeline.has_default_name()) else { return Ok(log) };
+        let source = config.open_source(pipeline)?.place;
+        if captured == source {
+            return Ok(log);
+        }
+        Err(Error::config(format!(
+            "cannot read the history of {}: the journal belongs to {captured}, but `src` is {source}; set `name` and \
+             `state_dir` to those of the pipeline that wrote the journal",
+            pipeline.name
+        )))
+    }
+
     /// Returns the time up to which a backup has every change. A journal records no such time.
     pub(crate) fn complete(&self) -> Option<Micros> {
         Some(self.download.as_ref()?.last.complete?.as_microsecond())

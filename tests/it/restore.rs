@@ -432,8 +432,9 @@ fn the_journal_and_the_status_of_another_source_are_refused() {
     );
     assert!(program.stop(PATIENCE).success());
     let now = rfc3339(now_us());
-    let refused = site.run("restore", &["--at", &now]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("the journal belongs to sqlite"), "{}", refused.stderr);
+    for command in ["restore", "restore --to postgresql://localhost:1/none", "promote --dry-run", "show role"] {
+        crate::promote::assert_says(&site.run(command, &["--at", &now]), 2, &["the journal belongs to sqlite"]);
+    }
     site.configure(&yaml(&one, "restored"));
     site.done("restore", &["--at", &now]);
 }

@@ -28,6 +28,7 @@ const STEADY: Duration = Duration::from_secs(60);
 pub(in crate::ops) async fn run(
     config: &Config,
     reader: &Arc<Relay>,
+    [source, backup]: &[String; 2],
     status: &StatusHandle,
     stop: CancellationToken,
 ) -> Result<()> {
@@ -37,6 +38,7 @@ pub(in crate::ops) async fn run(
         owned => owned?,
     };
     local.save_end_reason("");
+    local.save_sides(&format!("{source}\n{backup}\n"));
     let capturing = halt.run_until_cancelled(Box::pin(capture(reader, status, config.timing.periods.retry)));
     let ended = Server::bind(&local)?.during(control::router(status.clone(), halt.clone()), capturing).await;
     ended.transpose().and(reader.stop().await)

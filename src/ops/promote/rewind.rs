@@ -64,7 +64,7 @@ impl EarlierState {
         let folder = Scratch::new(&route.local, "rewind")?.ok_or_else(busy)?;
         let mut fill = Pipeline { dst: folder.backend()?, ..route.pipeline.clone() };
         let log = match fill.backup.as_ref().filter(|backup| backup.keys.can_read()) {
-            None => Log::of(config, &fill)?,
+            None => Log::history_of(config, &route.pipeline)?,
             Some(backup) => {
                 let download = read::download(backup, Window { since: Some(at), until: None }, false).await?;
                 fill.src = read::source(&download.last.origin, Some(&fill.src))?;
