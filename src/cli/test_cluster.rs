@@ -1,8 +1,5 @@
 //! Turns `--test-cluster` and `--pseudonyms` into the filters of a configuration.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use driftless_core::error::{Error, Result};
@@ -11,6 +8,7 @@ use driftless_teleport::filter::rules::Profile;
 use uuid::Uuid;
 
 use crate::config::Config;
+use crate::ops::init::save;
 
 /// Lets through only what a test cluster may have.
 pub(super) fn configure(mut config: Config, key_file: Option<&Path>) -> Result<Config> {
@@ -35,18 +33,12 @@ pub(super) fn configure(mut config: Config, key_file: Option<&Path>) -> Result<C
 
 fn pseudonyms(path: &Path) -> Result<Pseudonyms> {
     let attempt = format!("cannot use {} as the key for pseudonyms", path.display());
-    let key = read_or_create(path).map_err(|error| Error::config(attempt.clone()).because(error))?;
+    if !path.exists() {
+        save(path, &format!("{}{}\n", Uuid::new_v4().simple(), Uuid::new_v4().simple()))?;
+        tracing::info!(file = %path.display(), "created a key for pseudonyms; keep it to get the same ones again");
+    }
+    let key = std::fs::read(path).map_err(|error| Error::config(attempt.clone()).because(error))?;
     Pseudonyms::new(key.trim_ascii()).ok_or_else(|| {
         Error::config(format!("{attempt}: it has fewer than 32 bytes; name a new file, and driftless creates a key"))
     })
-}
-
-fn read_or_create(path: &Path) -> io::Result<Vec<u8>> {
-    if !path.try_exists()? {
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-        file.write_all(format!("{}{}\n", Uuid::new_v4().simple(), Uuid::new_v4().simple()).as_bytes())?;
-        file.sync_all()?;
-        tracing::info!(file = %path.display(), "created a key for pseudonyms; keep it to get the same ones again");
-    }
-    fs::read(path)
 }

@@ -44,7 +44,7 @@ pub(crate) fn save(path: &Path, text: &str) -> Result<std::fs::File> {
         ErrorKind::AlreadyExists => Error::config(format!("{failed}: the file exists; remove it, or name another one")),
         _ => Error::config(&failed).because(error),
     })?;
-    file.write_all(text.as_bytes()).map_err(|error| {
+    file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(|error| {
         // Half a file may be a valid configuration that lacks a pipeline.
         drop(std::fs::remove_file(path));
         Error::transient(failed).because(error)

@@ -13,7 +13,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Checkpoint, Finding, Layout, Level, Micros};
 use driftless_core::timing::wall_clock;
 use driftless_journal::backup::Download;
-use driftless_journal::relay::{Ack, Relay, RelaySettings, Snapshots};
+use driftless_journal::relay::{Ack, Relay, RelaySettings, Snapshots, blocking};
 use driftless_journal::{
     Disk, Eviction, Fetched, Folder, Key, Keys, OnDamage, Options, Reader, Retention, check, past,
 };
@@ -181,11 +181,11 @@ impl Log {
                 }
             }
         };
-        let folded = tokio::task::spawn_blocking(move || {
+        blocking("read the journal", move || {
             let error = read(&mut state).err();
-            (state, error)
-        });
-        folded.await.map_err(|_| Error::bug("cannot read the journal: the reader has panicked"))
+            Ok((state, error))
+        })
+        .await
     }
 }
 

@@ -7,10 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use driftless_core::convert::Bodies;
-use driftless_core::model::{Op, Row, shown};
+use driftless_core::model::{Op, Row};
 use serde::{Deserialize, Serialize};
 
 use crate::filter::classes::{self, Class};
+use crate::resource::name;
 use crate::vital::{self, Vitals};
 
 /// What an operator must know after a rewind.
@@ -77,10 +78,11 @@ impl Rewind {
 
     /// Returns what the rows have shown.
     pub fn consequences(self) -> Consequences {
-        let revived = self.credentials.iter().rev().filter(|(_, exists)| !**exists).map(|(key, _)| name(key)).collect();
+        let revived =
+            self.credentials.iter().rev().filter(|(_, exists)| !**exists).map(|(key, _)| name(key, false)).collect();
         Consequences {
             revived,
-            kept_locks: self.kept_locks.iter().map(|key| name(key)).collect(),
+            kept_locks: self.kept_locks.iter().map(|key| name(key, false)).collect(),
             bots: Vec::from_iter(self.bots),
         }
     }
@@ -95,14 +97,4 @@ fn bot(key: &[u8]) -> Option<&str> {
     let key = std::str::from_utf8(key).ok()?;
     let of_instance = || key.strip_prefix("/bot_instance/")?.split('/').next();
     of_instance().or_else(|| key.strip_prefix("/web/users/bot-")?.strip_suffix("/params"))
-}
-
-/// Names a user or a lock as `tctl` does, and any other item without its secrets.
-fn name(key: &[u8]) -> String {
-    let text = String::from_utf8_lossy(key);
-    match text.split('/').collect::<Vec<_>>()[..] {
-        ["", "web", "users", name, "params"] => format!("user/{name}"),
-        ["", "locks", name] => format!("lock/{name}"),
-        _ => shown("", key),
-    }
 }

@@ -9,6 +9,7 @@ use driftless_core::telemetry::waits::waiting;
 use driftless_engine::brake::Threshold;
 use driftless_journal::Reader;
 use driftless_journal::backup::{Download, Origin, Window};
+use driftless_journal::relay::blocking;
 use jiff::Timestamp;
 
 use super::judge::Judge;
@@ -35,8 +36,8 @@ pub(crate) async fn download_good(backup: &Backup) -> Result<(Arc<Download>, Opt
         return Ok((download, brake.hold));
     }
     let own = Arc::clone(&download);
-    let judged = tokio::task::spawn_blocking(move || judge(&own, brake.accepted)).await;
-    Ok((download, judged.map_err(|_| Error::bug("cannot read the backup: the reader has panicked"))??.or(brake.hold)))
+    let judged = blocking("read the backup", move || judge(&own, brake.accepted)).await?;
+    Ok((download, judged.or(brake.hold)))
 }
 
 /// Passes the changes after `accepted` through the brake. The pipeline has not: it had ended, or its replica was away.

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::error::{Error, Result};
+use driftless_core::error::Result;
 use driftless_core::model::{Hold, commit_time};
 use driftless_core::source::Fut;
 use driftless_core::telemetry::names;
@@ -12,7 +12,7 @@ use driftless_core::timing::Timing;
 use driftless_engine::status::{BackupStatus, Phase, Status, StatusHandle};
 use driftless_journal::Reader;
 use driftless_journal::backup::{BrakeState, Shipper};
-use driftless_journal::relay::Relay;
+use driftless_journal::relay::{Relay, blocking};
 use jiff::Timestamp;
 use metrics::gauge;
 use parking_lot::Mutex;
@@ -91,17 +91,18 @@ impl Shipping {
     /// and [`Judge::is_settled`].
     fn judge(&self, resumed: Option<Timestamp>) -> Fut<'static, Option<(Option<Hold>, bool)>> {
         let (kept, src) = (Arc::clone(&self.judge), Arc::clone(&self.pipeline.src));
-        let wanted = own_brake(&self.pipeline).zip(self.relay.journal());
-        let judged = tokio::task::spawn_blocking(move || {
-            let (Some((threshold, (disk, keys))), mut kept) = (wanted, kept.lock()) else { return Ok(None) };
+        let Some((threshold, (disk, keys))) = own_brake(&self.pipeline).zip(self.relay.journal()) else {
+            return Box::pin(async { Ok(None) });
+        };
+        Box::pin(blocking("read the journal", move || {
+            let mut kept = kept.lock();
             let through = Reader::settled(&*disk);
             let mut judge =
                 kept.take().map_or_else(|| Judge::new(Reader::at_beginning(disk, keys)?, &*src, threshold), Ok)?;
             judge.read(through)?;
             let judge = kept.insert(judge);
             Ok(Some((judge.hold(resumed), judge.is_settled())))
-        });
-        Box::pin(async { judged.await.map_err(|_| Error::bug("cannot read the journal: the reader has panicked"))? })
+        }))
     }
 
     /// Ships once, and publishes the result. Returns false while there is no snapshot to begin with.

@@ -18,6 +18,7 @@ use driftless_core::timing::wall_clock;
 use driftless_engine::mode::Mode;
 use driftless_engine::status::StatusHandle;
 use driftless_journal::past::{Past, RecoveryPoint, Span, Speed, find_point};
+use driftless_journal::relay::blocking;
 use driftless_journal::{Cursor, Disk, Keys, Reader, list};
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
@@ -86,9 +87,7 @@ impl<'c> PastRun<'c> {
         read: impl FnOnce(&Arc<dyn Disk>, &Keys) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let (disk, keys) = (Arc::clone(&self.log.disk), self.log.keys.clone());
-        let read = tokio::task::spawn_blocking(move || read(&disk, &keys)).await;
-        let read = read.map_err(|_| Error::bug("cannot read the journal: the reader has panicked"))?;
-        read.map_err(|error| error.during(self.attempt()))
+        blocking("read the journal", move || read(&disk, &keys)).await.map_err(|error| error.during(self.attempt()))
     }
 
     /// Returns the range of the journal to write to the destination.

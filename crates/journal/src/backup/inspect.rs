@@ -46,8 +46,9 @@ impl Repository {
     /// # Errors
     /// Config, if there is no backup for these keys. Those of the bucket.
     pub async fn list(&self) -> Result<(Entry, Vec<Listed>)> {
-        let newest = self.newest().await?.ok_or_else(|| self.empty())?;
-        let listed = stream::iter(self.parts().await?).map(|(name, parts)| async move {
+        let parts = self.parts().await?;
+        let newest = self.newest_among(&parts).await?.ok_or_else(|| self.empty())?;
+        let listed = stream::iter(parts).map(|(name, parts)| async move {
             let time = snapshot_of(&name).and_then(|(_, time)| Timestamp::from_second(time.as_second() + 1).ok());
             let bytes = parts.iter().map(|part| part.size).sum();
             self.header(parts[0].clone()).await.map(|header| header.and(time).map(|time| Listed { name, time, bytes }))

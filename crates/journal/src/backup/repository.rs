@@ -180,7 +180,11 @@ impl Repository {
     /// # Errors
     /// Config, if the backup is for other keys. Those of the bucket.
     pub async fn newest(&self) -> Result<Option<Entry>> {
-        let recent = self.recent(&self.parts().await?).await?;
+        self.newest_among(&self.parts().await?).await
+    }
+
+    pub(super) async fn newest_among(&self, parts: &Parts) -> Result<Option<Entry>> {
+        let recent = self.recent(parts).await?;
         Ok(recent.into_iter().map(|(entry, _)| entry).find(|entry| entry.snapshot.is_some()))
     }
 

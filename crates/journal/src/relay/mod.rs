@@ -128,7 +128,10 @@ impl Drop for Running {
 }
 
 /// Runs `work`, which waits for the disk, on a thread where it blocks no other task. `attempt` says what it does.
-pub(crate) async fn blocking<T: Send + 'static>(
+///
+/// # Errors
+/// Those of `work`. Bug, if it panics.
+pub async fn blocking<T: Send + 'static>(
     attempt: &str,
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
