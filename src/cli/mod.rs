@@ -304,12 +304,8 @@ fn enter(mut config: Config, target: &Target) -> Result<Config> {
     let chosen: Vec<_> = target.pipelines.iter().map(written).collect();
     config.select(&chosen)?;
     // A pipeline may read the journal in the folder of another one.
-    let shared = config
-        .pipelines
-        .iter()
-        .flat_map(|pipeline| pipeline.shares.iter().chain([&pipeline.reader]))
-        .map(String::as_str);
-    let names = config.names().into_iter().chain(shared);
+    let shared: Vec<_> = config.sources().flat_map(|one| one.shares.into_iter().chain([one.reader])).collect();
+    let names = config.names().into_iter().chain(shared.iter().map(String::as_str));
     let folders: Vec<_> = names.map(|name| Local::new(&config.state_dir, name)).collect();
     user::become_owner(&config.state_dir, &folders, &target.config)?;
     user::warn_of_other_writers(&target.config);

@@ -14,7 +14,7 @@ use crate::ops::local::Local;
 use crate::ops::owner::{self};
 use crate::ops::promote::seal::{drop_slot, release};
 use crate::ops::route::Route;
-use crate::ops::{hold, past, replaced, shared, status};
+use crate::ops::{backup, hold, past, replaced, shared, status};
 
 /// A folder below `state_dir`: that of a pipeline to remove, or of its reader.
 struct LocalFolder<'c> {
@@ -43,12 +43,7 @@ pub(crate) async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
             return Err(runs(&pipeline.name));
         }
         if let (Ok(log), Ok(Some(_))) = (shared::Log::of(config, pipeline), hold::pending(&route).await) {
-            return Err(Error::config(format!(
-                "cannot forget {}: the brake holds it, and its journal may have the only state from before the damage; \
- first run `promote` or `resume`, or move {} elsewhere",
-                pipeline.name,
-                log.folder.display()
-            )));
+            return Err(held(&pipeline.name, &log, "`promote` or `resume`"));
         }
         routes.push((owner::acquire_or_fail(&route.local, &format!("forget {}", pipeline.name))?, route));
     }
@@ -56,7 +51,15 @@ pub(crate) async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
     for name in config.object_pipelines.iter().map(|pipeline| &pipeline.name).chain(alone) {
         owned.push(owner::acquire(&Local::new(&config.state_dir, name))?.ok_or_else(|| runs(name))?);
     }
-    let readers = config.pipelines.iter().map(|pipeline| (&*pipeline.reader, &*pipeline.name));
+    let sources: Vec<_> = config.sources().collect();
+    for pipeline in &sources {
+        if let Ok(log) = shared::Log::of(config, pipeline)
+            && let Ok(Some(_)) = backup::pending(config, pipeline, &log).await
+        {
+            return Err(held(&pipeline.name, &log, "`restore` and then `resume`"));
+        }
+    }
+    let readers = sources.iter().map(|pipeline| (&*pipeline.reader, &*pipeline.name));
     for (name, pipeline) in config.names().into_iter().map(|name| (name, name)).chain(readers) {
         if !folders.contains_key(name) {
             folders.insert(name, lock(config, name, pipeline)?);
@@ -83,9 +86,7 @@ pub(crate) async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
         ];
         done.extend(notes.into_iter().flatten().map(|what| (pipeline.name.clone(), what)));
     }
-    for pipeline in
-        config.backup_pipelines.iter().filter(|one| folders.get(&*one.reader).is_some_and(|own| own.others.is_empty()))
-    {
+    for pipeline in config.backup_pipelines.iter().filter(|one| folders[&*one.reader].others.is_empty()) {
         if let Some(slot) = config.open_source(pipeline)?.slot {
             done.extend(slot.remove().await?.into_iter().map(|found| (pipeline.name.clone(), found.what)));
         }
@@ -100,6 +101,14 @@ pub(crate) async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
         }
     }
     Ok(done)
+}
+
+fn held(name: &str, log: &shared::Log, commands: &str) -> Error {
+    Error::config(format!(
+        "cannot forget {name}: the brake holds it, and its journal may have the only state from before the damage; \
+         first run {commands}, or move {} elsewhere",
+        log.folder.display()
+    ))
 }
 
 /// Finds out who else needs the folder `name`. If nobody does, locks its journal.

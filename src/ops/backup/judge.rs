@@ -1,14 +1,18 @@
 //! Passes a journal through the brake, for changes that no replica's brake sees. A trip holds nothing back: it only
 //! tells a restore where to stop.
 
+use std::sync::Arc;
+
 use driftless_core::convert::Largest;
 use driftless_core::endpoint::Settings;
 use driftless_core::error::Result;
 use driftless_core::model::{Batch, Hold, commit_time};
 use driftless_engine::brake::{Brake, Threshold};
+use driftless_journal::relay::blocking;
 use driftless_journal::{Fetched, Note, Reader};
 use jiff::Timestamp;
 
+use crate::ops::shared::Log;
 use crate::registry::converter;
 
 /// Reads a journal from its beginning, and notes each disaster in it.
@@ -84,4 +88,22 @@ impl Judge {
     pub(super) fn hold(&self, accepted: Option<Timestamp>) -> Option<Hold> {
         self.trips.iter().find(|hold| Some(hold.since) > accepted).cloned()
     }
+}
+
+/// Returns the first disaster in `log` that went on after the time `accepted`.
+pub(super) async fn first_hold(
+    Log { disk, keys, .. }: Log,
+    source: Arc<dyn Settings>,
+    threshold: Threshold,
+    accepted: Option<Timestamp>,
+) -> Result<Option<Hold>> {
+    blocking("read the history", move || {
+        if driftless_journal::list(&disk)?.iter().all(|segment| segment.latest <= accepted) {
+            return Ok(None);
+        }
+        let through = Reader::settled(&*disk);
+        let mut judge = Judge::new(Reader::at_beginning(disk, keys)?, &*source, threshold)?;
+        judge.read(through).map(|()| judge.hold(accepted))
+    })
+    .await
 }

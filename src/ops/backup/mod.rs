@@ -8,7 +8,7 @@ pub(super) mod ship;
 
 use driftless_core::convert::Largest;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Finding, Layout};
+use driftless_core::model::{Finding, Hold, Layout};
 use driftless_core::telemetry::waits::waiting;
 use driftless_journal::backup::{Items, Origin, Repository, SnapshotInfo, Uploader};
 use driftless_teleport::filter::classes::{self, Class};
@@ -16,6 +16,7 @@ use driftless_teleport::filter::classes::{self, Class};
 use crate::config::{AnyPipeline, Backup, Config, Threshold};
 use crate::ops::direction;
 use crate::ops::local::Local;
+use crate::ops::shared::Log;
 use crate::registry::{codec, converter};
 
 impl Backup {
@@ -45,6 +46,17 @@ fn own_brake(pipeline: &AnyPipeline) -> Option<Threshold> {
         None => pipeline.brake,
         Some(dst) => (dst.is_topic() && dst.layout() == Layout::Cluster).then(Threshold::default),
     }
+}
+
+fn resumed(local: &Local) -> Option<jiff::Timestamp> {
+    local.read(RESUMED)?.parse().ok()
+}
+
+/// Returns the disaster in the journal `log` that the backup's own brake finds, unless an operator has accepted it.
+pub(super) async fn pending(config: &Config, pipeline: &AnyPipeline, log: &Log) -> Result<Option<Hold>> {
+    let Some(threshold) = pipeline.backup.as_ref().and(own_brake(pipeline)) else { return Ok(None) };
+    let accepted = resumed(&Local::new(&config.state_dir, &pipeline.name));
+    judge::first_hold(log.clone(), pipeline.src.clone(), threshold, accepted).await
 }
 
 /// Accepts all changes so far for the backups that have no replica. Returns the names of their pipelines.

@@ -7,12 +7,9 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Dataset, Hold, Layout};
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::brake::Threshold;
-use driftless_journal::Reader;
 use driftless_journal::backup::{Download, Origin, Window};
-use driftless_journal::relay::blocking;
-use jiff::Timestamp;
 
-use super::judge::Judge;
+use super::judge::first_hold;
 use crate::config::Backup;
 use crate::ops::shared::Log;
 use crate::registry::Registry;
@@ -32,21 +29,12 @@ pub(crate) async fn download_good(backup: &Backup) -> Result<(Arc<Download>, Opt
     let until = brake.hold.as_ref().and_then(|hold| hold.before);
     let since = brake.hold.as_ref().map(|hold| until.or(brake.accepted).unwrap_or(hold.since));
     let download = download(backup, Window { since, until }, until.is_none()).await?;
-    if until.is_some() {
-        return Ok((download, brake.hold));
-    }
-    let own = Arc::clone(&download);
-    let judged = blocking("read the backup", move || judge(&own, brake.accepted)).await?;
+    let origin = &download.last.origin;
+    let (None, Some((percent, min_items))) = (until, origin.threshold) else { return Ok((download, brake.hold)) };
+    // The pipeline has not judged the changes after `accepted`: it had ended, or its replica was away.
+    let (log, threshold) = (Arc::clone(&download).into(), Threshold { percent, min_items });
+    let judged = first_hold(log, source(origin, None)?, threshold, brake.accepted).await?;
     Ok((download, judged.or(brake.hold)))
-}
-
-/// Passes the changes after `accepted` through the brake. The pipeline has not: it had ended, or its replica was away.
-fn judge(Download { disk, keys, last, .. }: &Download, accepted: Option<Timestamp>) -> Result<Option<Hold>> {
-    let has_later = driftless_journal::list(disk)?.iter().any(|segment| segment.latest > accepted);
-    let Some((percent, min_items)) = last.origin.threshold.filter(|_| has_later) else { return Ok(None) };
-    let reader = Reader::at_beginning(Arc::clone(disk), keys.clone())?;
-    let mut judge = Judge::new(reader, &*source(&last.origin, None)?, Threshold { percent, min_items })?;
-    judge.read(u64::MAX).map(|()| judge.hold(accepted))
 }
 
 impl From<Arc<Download>> for Log {

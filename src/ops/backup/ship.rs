@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::judge::Judge;
-use super::{RESUMED, files, own_brake, uploader};
+use super::{files, own_brake, resumed, uploader};
 use crate::config::{AnyPipeline, Backup, Config};
 use crate::ops::local::Local;
 
@@ -108,7 +108,7 @@ impl Shipping {
     /// Ships once, and publishes the result. Returns false while there is no snapshot to begin with.
     async fn round(&mut self, complete: Option<Timestamp>) -> bool {
         let ((files, unread), status) = (files::read(&self.backup.files).await, &self.status);
-        let resumed = self.local.read(RESUMED).and_then(|time| time.parse().ok());
+        let resumed = resumed(&self.local);
         let (judged, mut held) = (self.judge(resumed).await, None);
         let decide = |brake: &mut BrakeState| match &judged {
             Ok(Some((hold, is_settled))) => {

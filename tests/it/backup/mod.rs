@@ -204,6 +204,21 @@ fn without_a_replica_a_disaster_in_a_gap_is_not_restored_either() {
 
 #[test]
 #[ignore = "make test-long"]
+fn without_a_replica_forget_keeps_the_journal_until_its_disaster_is_accepted() {
+    let case = Case::new("forgotten", "postgresql", None, "reader: other_name");
+    let (running, site, Side::Pg(db)) = (case.start(), &case.site, &case.source) else { unreachable!() };
+    (0..12).for_each(|n| case.source.unset(&user(n)));
+    until_shipped(site);
+    assert!(running.stop(PATIENCE).success());
+    assert_says(&site.run("forget", &[]), 2, &["the brake holds it"]);
+    site.done("resume", &[]);
+    site.done("forget", &[]);
+    assert_eq!(sh(site, "find state -name '*.segment'"), "");
+    assert_eq!(db.run("select count(*) from pg_replication_slots where database = current_database()"), "0");
+}
+
+#[test]
+#[ignore = "make test-long"]
 fn a_lost_end_of_the_log_and_a_removed_snapshot_are_noticed() {
     let case = Case::new("removed", "sqlite", None, "");
     let times = [(); 3].map(|()| case.site.done("backup", &[])["at"].as_str().unwrap().to_owned());
