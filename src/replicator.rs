@@ -16,7 +16,7 @@ use crate::ops::job::{Job, VerifyOptions};
 use crate::ops::outcome::{CheckResult, Copied, Verified};
 use crate::ops::run::Pipelines;
 use crate::ops::view::View;
-use crate::ops::{check, direction};
+use crate::ops::{backup, check, direction};
 
 /// Checks, copies, runs, verifies and promotes the pipelines of a [`Config`]. Cheap to clone.
 ///
@@ -61,6 +61,15 @@ impl Replicator {
         Job::all(&self.config)
     }
 
+    /// Returns the pipelines that have a replica, and not only a backup.
+    ///
+    /// # Errors
+    /// Config, if there is none.
+    pub fn replicas(&self) -> Result<Vec<Job<'_>>> {
+        let config = self.config.with_replicas()?;
+        Ok(self.jobs().into_iter().filter(|job| config.names().contains(&job.name())).collect())
+    }
+
     /// Looks for everything that would keep a pipeline from running. Changes nothing.
     pub async fn check(&self) -> Vec<CheckResult> {
         let (jobs, mut all) = (self.jobs(), Vec::new());
@@ -71,13 +80,13 @@ impl Replicator {
         all
     }
 
-    /// Copies each source once, one after the other.
+    /// Copies each source to its replica once, one after the other.
     ///
     /// # Errors
     /// The first of [`Job::copy`].
     pub async fn copy(&self, stop: &CancellationToken) -> Result<Vec<Copied>> {
         let mut all = Vec::new();
-        for job in self.jobs() {
+        for job in self.replicas()? {
             all.push(job.copy(stop).await?);
         }
         Ok(all)
@@ -97,13 +106,13 @@ impl Replicator {
         join_all(self.jobs().iter().map(Job::status)).await
     }
 
-    /// Compares both sides of each pipeline.
+    /// Compares each replica with its source.
     ///
     /// # Errors
     /// The first of [`Job::verify`].
     pub async fn verify(&self, options: VerifyOptions) -> Result<Vec<Verified>> {
         let mut all = Vec::new();
-        for job in self.jobs() {
+        for job in self.replicas()? {
             all.push(job.verify(options).await?);
         }
         Ok(all)
@@ -125,13 +134,15 @@ impl Replicator {
         Box::pin(Failover::prepare(&direction::apply(&self.written, &directions)?, options)).await
     }
 
-    /// Accepts the changes that the brake holds. Returns the name of each held pipeline, and what was held.
+    /// Accepts the changes that the brake holds. Returns the name of each held pipeline, and what was held. A backup
+    /// without a replica holds nothing back, and accepts all changes so far.
     ///
     /// # Errors
     /// If a replica does not answer. Config, if the changes leave no cluster, without
     /// [`crate::Permissions::replace_copy`].
-    pub async fn resume(&self) -> Result<Vec<(String, Held)>> {
-        Box::pin(hold::resume(&self.config)).await
+    pub async fn resume(&self) -> Result<Vec<(String, Option<Held>)>> {
+        let replicas = Box::pin(hold::resume(&self.config)).await?.into_iter().map(|(name, held)| (name, Some(held)));
+        Ok(replicas.chain(backup::resume(&self.config)?.into_iter().map(|name| (name, None))).collect())
     }
 
     /// After a promotion, turns the pipelines around, and makes the old backends a complete replica. The next promotion

@@ -130,16 +130,16 @@ fn confirm(failover: &Failover, mut given: Permissions) -> Result<Permissions> {
 pub(super) async fn resume(replicator: &Replicator, printer: Printer) -> Result<Exit> {
     let all = replicator.oriented().await?.resume().await?;
     for (name, held) in &all {
-        let text = line(format!("{name}: accepted; `driftless run` applies the changes"))
-            + &receipt::held_lines(held).iter().map(line).collect::<String>();
+        let text = match held {
+            Some(held) => {
+                line(format!("{name}: accepted; `driftless run` applies the changes"))
+                    + &receipt::held_lines(held).iter().map(line).collect::<String>()
+            }
+            None => line(format!("{name}: accepted all changes so far; `driftless run` records that in the backup")),
+        };
         printer.event("resumed", &json!({ "name": name, "held": held }), &text)?;
     }
-    let backups = ops::backup::resume(replicator.config())?;
-    for name in &backups {
-        let text = format!("{name}: accepted all changes so far; `driftless run` records that in the backup");
-        printer.event("resumed", &json!({ "name": name }), &line(text))?;
-    }
-    if all.is_empty() && backups.is_empty() && !printer.json {
+    if all.is_empty() && !printer.json {
         printer.text("The brake holds nothing.\n")?;
     }
     Ok(Exit::Done)

@@ -137,9 +137,7 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
         Command::DropSlot(target) => block_on(drop_slot(&require_rows(load_as_named(target)?)?, target, printer)),
         Command::Backup(options) => backup::run(options, printer),
         Command::Run(options) => block_on(work::run(&Replicator::new(to_write(options)?)?, options, printer)),
-        Command::Clone(options) => {
-            block_on(work::clone(&Replicator::new(to_write(options)?.with_replicas()?)?, printer))
-        }
+        Command::Clone(options) => block_on(work::clone(&Replicator::new(to_write(options)?)?, printer)),
         Command::Replay(options) => {
             block_on(Box::pin(past::replay(load_for_history(&options.archive, options.overwrite)?, options, printer)))
         }
@@ -148,7 +146,7 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
         }
         Command::Verify(options) => {
             let config = load_to_write(&options.target, options.overwrite, options.replace_copy, options.takeover)?;
-            block_on(work::compare(&Replicator::new(config.with_replicas()?)?, options, printer))
+            block_on(work::compare(&Replicator::new(config)?, options, printer))
         }
         Command::History(options) => undo::history(options, printer),
         Command::Show(options) => undo::show(options, printer),

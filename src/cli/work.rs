@@ -47,7 +47,7 @@ pub(super) async fn clone(replicator: &Replicator, printer: Printer) -> Result<E
     let replicator = replicator.oriented().await?;
     // Open all pipelines first, so that a mistake in any of them fails before the first copy starts.
     replicator.open()?;
-    for job in replicator.jobs() {
+    for job in replicator.replicas()? {
         printer.copied(&progress::during(vec![job.status.clone()], !printer.json, job.copy(&stop)).await?)?;
     }
     Ok(Exit::Done)
@@ -57,7 +57,7 @@ pub(super) async fn clone(replicator: &Replicator, printer: Printer) -> Result<E
 pub(super) async fn compare(replicator: &Replicator, options: &Verify, printer: Printer) -> Result<Exit> {
     let (replicator, mut exit) = (replicator.oriented().await?, Exit::Done);
     let options = VerifyOptions { repair: options.repair, contents: options.contents, samples: options.show };
-    for job in replicator.jobs() {
+    for job in replicator.replicas()? {
         let verified = job.verify(options).await?;
         verified.samples.iter().try_for_each(|(what, key)| printer.difference(what, key))?;
         printer.verified(&verified)?;

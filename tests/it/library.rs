@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::sync::Arc;
 
-use driftless::config::Lanes;
+use driftless::config::{Backup, Keyring, Lanes};
 use driftless::{
     CancellationToken, Config, Fault, Level, Permissions, Pipeline, Replicator, State, VerifyOptions, sqlite,
 };
@@ -53,6 +53,22 @@ fn a_program_checks_copies_runs_verifies_and_promotes() {
     promote(true).unwrap();
     assert_eq!((runtime.block_on(running).unwrap().unwrap_err().fault(), state()), (Fault::Transient, State::Promoted));
     assert_same(&last, &SqliteDb::at(folder.path().join("dst")).dump(now_us()));
+}
+
+#[test]
+fn a_pipeline_without_a_replica_is_neither_copied_nor_compared_but_resumed() {
+    let (folder, runtime) = (tempfile::tempdir().unwrap(), tokio::runtime::Runtime::new().unwrap());
+    SqliteDb::create(folder.path().join("src"), &cluster_items());
+    let mut alone = Pipeline::with_defaults("alone", Arc::new(sqlite::Options::new(folder.path().join("other"))), None);
+    let keys = Keyring::of_recipients(&[Keyring::generate().1.reveal().to_owned()]).unwrap();
+    alone.backup = Some(Backup::new("file:///nowhere", keys).unwrap());
+    let mut config = config(folder.path());
+    config.backup_pipelines.push(alone);
+    let replicator = Replicator::new(config).unwrap();
+    assert_eq!(runtime.block_on(replicator.copy(&CancellationToken::new())).unwrap().len(), 1);
+    assert_eq!(runtime.block_on(replicator.verify(VerifyOptions::default())).unwrap().len(), 1);
+    std::fs::create_dir(folder.path().join("state/alone")).unwrap();
+    assert_eq!(runtime.block_on(replicator.resume()).unwrap(), [("alone".to_owned(), None)]);
 }
 
 #[test]
