@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use crate::cli::args::{ArchiveArgs, Target};
 use crate::config::{self, AnyPipeline, Backup, Config, Pipeline};
-use crate::ops::backup::read;
+use crate::ops::backup::{configured, read};
 use crate::ops::journal::Bound;
 use crate::ops::shared::Log;
 
@@ -22,7 +22,7 @@ pub(super) struct Archive {
     pub config: Config,
     /// The backup of `--from`.
     from: Option<Backup>,
-    has_identity: bool,
+    identity: Option<Keyring>,
     /// Without a file, this is `state_dir`.
     _state: Option<TempDir>,
 }
@@ -41,7 +41,7 @@ impl Archive {
     pub(super) fn load(args: &ArchiveArgs, load: impl FnOnce(&Target) -> Result<Config>) -> Result<Self> {
         let keys = identity(args.identity.as_deref())?;
         let from = args.from.as_ref().zip(keys.clone()).map(|(uri, keys)| Backup::new(uri, keys)).transpose()?;
-        let (mut config, _state) = match args.config.clone() {
+        let (config, _state) = match args.config.clone() {
             Some(config) => (load(&Target { config, pipelines: args.pipelines.clone() })?, None),
             None => {
                 let failed = |error| Error::config("cannot create a temporary folder; set TMPDIR").because(error);
@@ -49,33 +49,37 @@ impl Archive {
                 (Config { state_dir: state.path().join("state"), ..config::empty()? }, Some(state))
             }
         };
-        if let (Some(keys), None) = (&keys, &from) {
-            config.read_backups_with(keys)?;
+        if keys.is_some() && from.is_none() {
+            configured(&config)?;
         }
-        Ok(Self { config, from, has_identity: keys.is_some(), _state })
+        Ok(Self { config, from, identity: keys, _state })
     }
 
     /// Returns the backup of `--from`, or those of the configuration.
     pub(super) fn backups(&self) -> Result<Vec<Backup>> {
         Ok(match &self.from {
             Some(backup) => vec![backup.clone()],
-            None => crate::ops::backup::configured(&self.config)?.into_iter().map(|(_, backup)| backup).collect(),
+            None => configured(&self.config)?.into_iter().map(|(_, backup)| self.unlocked(backup)).collect(),
         })
     }
 
     /// Returns the one backup to read; `None` if the command reads journals.
     pub(super) fn backup(&self) -> Result<Option<Backup>> {
-        if self.from.is_some() || !self.has_identity {
+        if self.from.is_some() || self.identity.is_none() {
             return Ok(self.from.clone());
         }
-        Ok(self.one_source()?.pop().and_then(|pipeline| pipeline.backup))
+        Ok(self.one_source()?.pop().and_then(|pipeline| pipeline.backup).map(|backup| self.unlocked(backup)))
+    }
+
+    fn unlocked(&self, backup: Backup) -> Backup {
+        Backup { keys: self.identity.clone().unwrap_or(backup.keys), ..backup }
     }
 
     /// Returns the pipelines of one source: one, or one for each partition of a topic. Prefers those of a cluster's
     /// state, and then those with a journal.
     pub(super) fn one_source(&self) -> Result<Vec<AnyPipeline>> {
         let rank = |one: &AnyPipeline| {
-            (self.has_identity && one.backup.is_some(), one.src.layout() == Layout::Cluster, one.is_journaled())
+            (self.identity.is_some() && one.backup.is_some(), one.src.layout() == Layout::Cluster, one.is_journaled())
         };
         let best = self.config.sources().map(|one| rank(&one)).max();
         let mut chosen: Vec<_> = self.config.sources().filter(|one| Some(rank(one)) == best).collect();

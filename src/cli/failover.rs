@@ -19,7 +19,7 @@ use crate::cli::print::{Printer, line};
 use crate::cli::receipt;
 #[cfg(feature = "sqlite")]
 use crate::cli::signals;
-use crate::config::Config;
+use crate::config::{Config, Keyring};
 use crate::ops::direction;
 #[cfg(feature = "sqlite")]
 use crate::ops::drill::{self, Program, Rehearsal};
@@ -30,11 +30,16 @@ use crate::ops::route::Route;
 use crate::{Failover, Permissions, Replicator, ops};
 
 /// Promotes all pipelines of `replicator`, or shows what that would do.
-pub(super) async fn promote(replicator: &Replicator, options: &Promote, printer: Printer) -> Result<Exit> {
+pub(super) async fn promote(
+    replicator: &Replicator,
+    options: &Promote,
+    identity: Option<Keyring>,
+    printer: Printer,
+) -> Result<Exit> {
     let Promote { to, at, servers_stopped, force, accept_held, .. } = *options;
     let source_lost = options.source_lost || at.is_some();
     let mut given = Permissions { source_lost, servers_stopped, force, accept_held, ..Permissions::default() };
-    let mut failover = replicator.prepare_failover(FailoverOptions { to, source_lost, at }).await?;
+    let mut failover = replicator.prepare_failover(FailoverOptions { to, source_lost, at, identity }).await?;
     let print = |receipt: &Receipt| printer.event("receipt", receipt, &receipt::text(receipt));
     if options.dry_run {
         failover.previews().try_for_each(print)?;
@@ -85,7 +90,12 @@ async fn choose_state(
         } else if ask_yes_no(&back, &format!("{shown}\nUse the state before the damage ({back})?"))? {
             given.source_lost = true;
             *failover = replicator
-                .prepare_failover(FailoverOptions { to: options.to, source_lost: true, at: hold.before })
+                .prepare_failover(FailoverOptions {
+                    to: options.to,
+                    source_lost: true,
+                    at: hold.before,
+                    identity: None,
+                })
                 .await?;
         } else {
             given.accept_held = ask_yes_no("--accept-held", "Apply all held changes, and promote that state?")?;

@@ -113,9 +113,8 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
         }
         Command::Promote(options) => {
             let (keys, mut config) = (archive::identity(options.identity.as_deref())?, load(&options.target)?);
-            keys.iter().try_for_each(|keys| config.read_backups_with(keys))?;
             config.standby.operator_role = options.operator_role.clone().or(config.standby.operator_role);
-            block_on(Box::pin(failover::promote(&Replicator::new(config)?, options, printer)))
+            block_on(Box::pin(failover::promote(&Replicator::new(config)?, options, keys, printer)))
         }
         Command::Resume(options) => {
             block_on(failover::resume(&replacing(&options.target, options.replace_copy)?, printer))

@@ -13,7 +13,7 @@ use driftless_objects::settings::Settings;
 pub struct Backup {
     /// The bucket or folder.
     pub location: Settings,
-    /// The recipients. If these keys can also read, the history comes from the backup, and not from the journal.
+    /// The recipients, and for a reader their identities.
     pub keys: Keyring,
     /// Files of this machine that belong to the cluster.
     pub files: Vec<PathBuf>,

@@ -106,20 +106,6 @@ impl Config {
         self.pipelines.iter().map(Pipeline::to_any).chain(self.backup_pipelines.iter().cloned())
     }
 
-    /// Lets the pipelines read their history from their backups, with the identities in `keys`.
-    ///
-    /// # Errors
-    /// Config, if no pipeline has a backup.
-    pub fn read_backups_with(&mut self, keys: &Keyring) -> Result<()> {
-        if self.sources().all(|one| one.backup.is_none()) {
-            return Err(Error::config("cannot use `--identity`: no chosen pipeline has a `backup`"));
-        }
-        let alone = self.backup_pipelines.iter_mut().map(|one| &mut one.backup);
-        let all = self.pipelines.iter_mut().map(|one| &mut one.backup).chain(alone);
-        all.flatten().for_each(|backup| backup.keys = keys.clone());
-        Ok(())
-    }
-
     /// Leaves out the pipelines that have only a backup, for a command that needs a replica.
     pub(crate) fn with_replicas(&self) -> Result<Self> {
         let config = Self { backup_pipelines: Vec::new(), ..self.clone() };

@@ -7,14 +7,14 @@ use driftless_engine::admit::Permissions;
 use futures_util::future::{join_all, try_join_all};
 use jiff::Timestamp;
 
-use crate::config::{Config, Pipeline};
+use crate::config::{Config, Keyring, Pipeline};
 use crate::ops::objects::{ObjectRoute, once};
 use crate::ops::promote::{self, Receipt, Replica};
 use crate::ops::route::Route;
 use crate::ops::standby::Promoted;
 
 /// Which state a promotion makes the live one. By default, the newest one, in the side that is the replica.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct FailoverOptions {
     /// The side of the configuration as it is written, whichever way the pipelines run now.
     pub to: Option<Side>,
@@ -22,6 +22,8 @@ pub struct FailoverOptions {
     pub source_lost: bool,
     /// Set a cluster's state back to this time, from the journal. Implies `source_lost`.
     pub at: Option<Timestamp>,
+    /// Take the state of `at` from the backup, which these keys decrypt, and not from the journal.
+    pub identity: Option<Keyring>,
 }
 
 /// A promotion that is checked, and has changed nothing yet.
@@ -39,6 +41,9 @@ impl Failover {
         let source_lost = options.source_lost || options.at.is_some();
         // These permissions are for copies. Here they would hide a running server, or let a wrong source in.
         let config = Config { permissions: Permissions::default(), ..config.without_captures()? };
+        if options.identity.is_some() {
+            crate::ops::backup::configured(&config)?;
+        }
         refuse_conflicts(&config).await?;
         let routes = config.object_pipelines.iter().map(|pipeline| ObjectRoute::open(&config, pipeline));
         let routes = routes.collect::<Result<Vec<_>>>()?;
@@ -47,7 +52,8 @@ impl Failover {
                 &config,
                 slices,
                 source_lost,
-                options.at
+                options.at,
+                options.identity.as_ref()
             )))),
             join_all(routes.iter().map(|route| Box::pin(once::probe(route)))),
         );

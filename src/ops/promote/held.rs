@@ -8,7 +8,7 @@ use jiff::Timestamp;
 
 use super::rewind::EarlierState;
 use super::{Replica, Source, promotion};
-use crate::config::{Config, Pipeline};
+use crate::config::{Config, Keyring, Pipeline};
 use crate::ops::hold::{self, Held};
 use crate::ops::route::Route;
 
@@ -84,9 +84,14 @@ async fn first_hold(config: &Config, slices: &[Pipeline]) -> Result<Option<(Rout
 
 /// Restores the state for `--at`. Returns `None` if the replica must do as it is: the journal cannot help, as after a
 /// takeover, but the brake has stopped the replica at that moment.
-pub(super) async fn earlier_state(config: &Config, slices: &[Pipeline], at: Timestamp) -> Result<Option<EarlierState>> {
+pub(super) async fn earlier_state(
+    config: &Config,
+    slices: &[Pipeline],
+    at: Timestamp,
+    identity: Option<&Keyring>,
+) -> Result<Option<EarlierState>> {
     let route = Route::open(config, &slices[0])?;
-    let error = match Box::pin(EarlierState::restore(config, &route, at)).await {
+    let error = match Box::pin(EarlierState::restore(config, &route, at, identity)).await {
         Ok(earlier) => return Ok(Some(earlier)),
         Err(error) => error.during(format!("set {} back to {at}", Slice::pipeline(&slices[0].name))),
     };

@@ -28,7 +28,7 @@ use jiff::Timestamp;
 
 pub use self::receipt::{Objects, Receipt, Source};
 use self::rewind::EarlierState;
-use crate::config::{Config, Pipeline, Snapshot};
+use crate::config::{Config, Keyring, Pipeline, Snapshot};
 pub(super) use crate::ops::promote::catch_up::own;
 use crate::ops::promote::catch_up::{catch_up, stop_others};
 use crate::ops::promote::seal::{drop_slot, release, seal};
@@ -80,6 +80,7 @@ impl Replica {
         slices: &[Pipeline],
         source_lost: bool,
         at: Option<Timestamp>,
+        identity: Option<&Keyring>,
     ) -> Result<Self> {
         let (begun, route) = (Instant::now(), Route::open(config, &slices[0])?);
         let control = promotion::control(&route)?;
@@ -96,7 +97,8 @@ impl Replica {
         // The audit log must keep what happened afterwards.
         let at = at.filter(|_| !slices[0].is_audit());
         let observed = async {
-            let earlier = if let Some(at) = at { held::earlier_state(config, slices, at).await? } else { None };
+            let earlier =
+                if let Some(at) = at { held::earlier_state(config, slices, at, identity).await? } else { None };
             Result::Ok((observe(config, slices, earlier.as_ref()).await?, earlier))
         };
         let (observed, probed) = tokio::join!(Box::pin(observed), Box::pin(source::probe(config, slices, source_lost)));

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 
-use crate::config::{Config, Pipeline};
+use crate::config::{Backup, Config, Keyring, Pipeline};
 use crate::ops::backup::read;
 use crate::ops::journal::Bound;
 use crate::ops::promote::catch_up::own;
@@ -53,8 +53,14 @@ pub(super) struct EarlierState {
 type Kept = BTreeMap<Vec<u8>, Vec<u8>>;
 
 impl EarlierState {
-    /// Restores the state that the source of `route` had at the time `at`. Changes neither side.
-    pub(super) async fn restore(config: &Config, route: &Route, at: Timestamp) -> Result<Self> {
+    /// Restores the state that the source of `route` had at the time `at`: with an `identity` from its backup, and
+    /// else from its journal. Changes neither side.
+    pub(super) async fn restore(
+        config: &Config,
+        route: &Route,
+        at: Timestamp,
+        identity: Option<&Keyring>,
+    ) -> Result<Self> {
         if !route.is_cluster() || route.source.topic.is_some() {
             return Err(Error::config(
                 "that works only for a cluster's state, without a topic; use `restore --at` with an empty destination",
@@ -63,10 +69,11 @@ impl EarlierState {
         let busy = || Error::transient("another `promote --at` of this pipeline is running");
         let folder = Scratch::new(&route.local, "rewind")?.ok_or_else(busy)?;
         let mut fill = Pipeline { dst: folder.backend()?, ..route.pipeline.clone() };
-        let log = match fill.backup.as_ref().filter(|backup| backup.keys.can_read()) {
+        let log = match fill.backup.clone().zip(identity.cloned()) {
             None => Log::history_of(config, &route.pipeline)?,
-            Some(backup) => {
-                let download = read::download(backup, Window { since: Some(at), until: None }, false).await?;
+            Some((backup, keys)) => {
+                let download =
+                    read::download(&Backup { keys, ..backup }, Window { since: Some(at), until: None }, false).await?;
                 fill.src = read::source(&download.last.origin, Some(&fill.src))?;
                 download.into()
             }

@@ -61,7 +61,7 @@ impl Keyring {
     }
 
     /// Whether these keys decrypt.
-    pub fn can_read(&self) -> bool {
+    pub(super) fn can_read(&self) -> bool {
         !self.identities.is_empty()
     }
 
