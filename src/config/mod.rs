@@ -232,9 +232,9 @@ pub(crate) fn aimed(pipeline: AnyPipeline, to: Option<&str>, timing: Timing) -> 
         (None, None) => return Err(Error::config("cannot find a destination; add one, such as `--to sqlite:///DIR`")),
         (None, Some(own)) => own,
         (Some(uri), _) => {
-            let text = driftless_teleport::init::side_of(uri, pipeline.src.dataset())
+            let tree = driftless_teleport::init::side_of(uri, pipeline.src.dataset())
                 .map_err(|error| error.during("read `--to`"))?;
-            let (context, tree) = (generated("the destination of `--to`", timing), tree::parse("`--to`", &text)?);
+            let context = generated("the destination of `--to`", timing);
             side::read(&Section::new(&context, "", &tree)?, Side::Sink, &Registry::default())?
         }
     };

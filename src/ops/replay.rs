@@ -70,7 +70,7 @@ pub(crate) async fn replay(
     let (found, past, route) = open(&work, &covers, speed).await?;
     if !(options.test_cluster && begins) {
         work.admit(&route, &covers, begins).await?;
-    } else if !Box::pin(work.fill_test_cluster(&options.since, status.clone(), stop.clone())).await? {
+    } else if !Box::pin(work.fill_test_cluster(&options.since, stop.clone())).await? {
         return Ok(None);
     }
     let done = work.run(route, &past, found.needs, status, stop).await?;

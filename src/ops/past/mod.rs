@@ -201,9 +201,6 @@ impl<'c> PastRun<'c> {
         let ownership = self.own()?;
         let guard = self.refuse_live(&route).await?;
         self.register(needs).await;
-        // A test cluster gets two runs, and the second must not take the claim of the first for its own.
-        status.update(|status| *status = StatusHandle::new(&status.name).get());
-        status.forget_lag();
         let halt = stop.child_token();
         let owner = ownership.owner().clone();
         let mut pipeline = work::pipeline(&route, self.config, owner, status, halt.clone());

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use driftless_core::error::Result;
 use driftless_core::model::{Batch, Changes, Checkpoint, Claim, Commit, HistoryRange, Op};
 use driftless_core::pages::each_row;
+use driftless_core::telemetry::waits::waiting;
 use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_engine::status::StatusHandle;
 use driftless_journal::Reader;
@@ -32,12 +33,7 @@ impl PastRun<'_> {
     ///
     /// # Errors
     /// Config, if the destination is no test cluster, or if a `field` matches nothing. Those of a restore.
-    pub(in crate::ops) async fn fill_test_cluster(
-        &self,
-        at: &Bound,
-        status: StatusHandle,
-        stop: CancellationToken,
-    ) -> Result<bool> {
+    pub(in crate::ops) async fn fill_test_cluster(&self, at: &Bound, stop: CancellationToken) -> Result<bool> {
         let covers = restore::find(self, at, format!("restore --at {at}")).await?;
         let restore::Opened { pages, past, route, needs, .. } = restore::open(self, &covers).await?;
         let comparison = self.compare(&route, &pages).await?;
@@ -46,7 +42,8 @@ impl PastRun<'_> {
         let leftovers = comparison.leftovers().map_err(|why| self.refusal(why))?;
         self.refuse_live(&route).await?;
         self.reset(&route, &leftovers).await?;
-        self.run(route, &past, needs, status, stop).await
+        let filling = Box::pin(self.run(route, &past, needs, StatusHandle::new(&self.configured.name), stop));
+        waiting("the test cluster to take the first state", filling).await
     }
 
     async fn compare(&self, route: &Route, snapshot: &Pages) -> Result<Comparison> {

@@ -188,7 +188,8 @@ impl<'r> Search<'r> {
             append(&writer, batches, None, now).await?;
             if entry.number == consistent {
                 let mut whole = decoder.closed.clone();
-                whole.advance(&own_partition(), &Position::at("0"));
+                let (partition, position) = snapshot_position(consistent);
+                whole.advance(&partition, &position);
                 writer.end_snapshot(consistent, &whole, true, snapshot.time.as_microsecond())?;
             }
             if entry.number <= consistent || self.window.until.is_none_or(|until| entry.written <= until) {
@@ -227,9 +228,10 @@ impl Repository {
     }
 }
 
-/// The partition that gives a position to a snapshot without later changes.
-fn own_partition() -> PartitionId {
-    PartitionId::new("backup")
+/// Returns the position of a snapshot: the `number` of the entry that completes it. The changes after it have the
+/// partitions of their source.
+fn snapshot_position(number: u64) -> (PartitionId, Position) {
+    (PartitionId::new("entry"), Position::at(number.to_string()))
 }
 
 /// Creates a journal, and begins its snapshot. That has the number `id` of its entry, so that an interrupted restore
@@ -246,8 +248,9 @@ fn begin(last: &Entry, id: u64, now: Micros) -> Result<(Download, Writer)> {
         Options { keys: keys.clone(), pack: Pack::Never, ..Options::new(&last.origin.backend) },
     )?;
     let mut first = Batch::unpooled();
-    first.begin(&own_partition(), Position::at("0"), Steps::Ordinal);
-    first.resume_at(Position::at("0"));
+    let (partition, position) = snapshot_position(id);
+    first.begin(&partition, position.clone(), Steps::Ordinal);
+    first.resume_at(position);
     writer.append(&first, now)?;
     writer.front().note(&crate::Note::Began { snapshot: id, at: now, head: Checkpoint::default() }, now)?;
     Ok((Download { folder, disk, keys, last: last.clone(), continues: None, files: BTreeMap::new() }, writer))

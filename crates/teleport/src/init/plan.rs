@@ -237,7 +237,7 @@ fn inherit(dst: Store, src: &Store) -> Store {
     let inherited = src.only(&[NEW_TABLE, &[RETENTION]].concat());
     match dst {
         Store::DynamoDb(keys) => Store::DynamoDb(inherited.merge(keys)),
-        Store::Postgres(keys) => Store::Postgres(inherited.merge(keys)),
+        Store::Postgres(keys) => Store::Postgres(inherited.only(&[RETENTION]).merge(keys)),
         other => other,
     }
 }

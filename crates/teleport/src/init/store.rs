@@ -94,6 +94,9 @@ impl Store {
                 Self::DynamoDb(shared.merge(parameters).set_text("table_name", uri.host))
             }
             (Part::State | Part::Audit, "postgresql" | "postgres") => postgres(uri),
+            (Part::State, "sqlite") if uri.path.ends_with("/sqlite.db") => {
+                return Err(Error::config("the URI must name the folder; leave out /sqlite.db"));
+            }
             (Part::State, "sqlite") => Self::Sqlite(Keys::default().set_text("path", decode(&uri.path))),
             (Part::State, "etcd") => {
                 let prefix = if uri.path.is_empty() { "/teleport".to_owned() } else { decode(&uri.path) };

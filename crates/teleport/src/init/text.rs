@@ -109,26 +109,26 @@ fn backup(BackupRequest { uri, recipient }: &BackupRequest<'_>, files: &[PathBuf
         + &section("backup", &keys)
 }
 
-/// Returns the section `dst` for the URI of a backend that holds `dataset`. It may have a password.
+/// Returns the keys of a pipeline with only a `dst`, for the URI of a backend that holds `dataset`. They may
+/// have a password.
 ///
 /// # Errors
 /// Config, if the URI names no backend.
-pub fn side_of(uri: &str, dataset: Dataset) -> Result<String> {
+pub fn side_of(uri: &str, dataset: Dataset) -> Result<Node> {
     let store = Store::parse(Part::State, uri, &Keys::default())?;
     if matches!(store, Store::Unsupported(_)) {
         return Err(Error::config(
             "it must be sqlite:///DIR, postgresql://…, dynamodb://TABLE?region=… or etcd://HOST/PREFIX",
         ));
     }
-    if uri.ends_with("/sqlite.db") {
-        return Err(Error::config("it must name the folder; leave out /sqlite.db"));
-    }
     let layout = match dataset {
         Dataset::Cluster => "teleport",
         Dataset::Audit => "audit",
         Dataset::Raw => "raw",
     };
-    Ok(section("dst", &keys(&store, NEW_TABLE).set_text("layout", layout)))
+    let dst = Keys::default().set_text("layout", layout);
+    let dst = keys(&store, NEW_TABLE).iter().fold(dst, |dst, (key, value)| dst.set(key, literal(value)));
+    Ok(Node { line: 0, value: Keys::default().set("dst", dst.into_value()).into_value() })
 }
 
 /// Returns the section that names the standby's `file`.
