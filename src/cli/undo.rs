@@ -173,10 +173,15 @@ fn absence(shown: &Shown, target: &ArchiveArgs) -> String {
         };
     };
     let remedy = last.as_ref().map_or("the history lacks its last version".to_owned(), |last| {
-        let last = last.to_string();
+        // A backup has no positions, and no time lies between a write and a delete with the same commit time.
+        let is_unnamed = target.identity.is_some() && matches!(last, Bound::Position(..));
+        let last = if is_unnamed { when(*time) } else { last.to_string() };
         let [config, identity] = [&target.config, &target.identity].map(|file| file.as_ref()?.to_str());
         let given = [("-c", config), ("--from", target.from.as_deref()), ("--identity", identity)];
-        let mut words = vec!["driftless", "show", name, "--at", &last];
+        let mut words = match is_unnamed {
+            true => vec!["driftless", "history", name, "--diff", "--since", &last],
+            false => vec!["driftless", "show", name, "--at", &last],
+        };
         words.extend(given.into_iter().filter_map(|(option, value)| Some([option, value?])).flatten());
         words.extend(target.pipelines.iter().flat_map(|pipeline| ["-p", pipeline]));
         words.extend((!is_public).then_some("--with-secrets"));

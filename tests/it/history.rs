@@ -98,13 +98,22 @@ fn start(site: &Site, snapshots: usize) -> Running {
 }
 
 #[test]
+fn a_node_that_was_registered_by_hand_is_no_heartbeat() {
+    let (site, source) = sqlite("history-static", &[item("/nodes/default/openssh", "{}")]);
+    let _running = start(&site, 1);
+    source.delete("/nodes/default/openssh");
+    site.until_caught_up(PATIENCE);
+    assert_eq!(listed(&site, &[]), ["deleted node/openssh"]);
+}
+
+#[test]
 fn a_deleted_role_is_listed_and_shown_as_it_was() {
     let (site, source) = sqlite("history-role", &[stored("dev", "old"), stored("devops", "ops")]);
     let _running = start(&site, 1);
     let before = now();
     source.put(&stored("dev", "newer"));
     source.put(&stored("it's", "qa"));
-    source.put(&item("/nodes/default/n1", "{}"));
+    source.put(&Item { key: "/nodes/default/n1".into(), ..crate::promote::heartbeat("n1") });
     site.until_caught_up(PATIENCE);
     source.delete("/roles/dev/params");
     source.delete("/roles/it's/params");

@@ -101,6 +101,12 @@ impl Items {
         classes::of(row.key).filter(|_| matches!(self, Self::Cluster(_))).map(|known| known.class)
     }
 
+    /// Returns whether `row` writes a node or a server that does not expire.
+    pub(super) fn is_static_presence(&self, row: Row<'_>) -> bool {
+        let Self::Cluster(codec) = self else { return false };
+        row.op == Op::Put && self.class(row) == Some(Class::Presence) && matches!(codec.expires(row), Ok(Some(false)))
+    }
+
     /// Returns whether the value of `row` is known to hold no secret.
     pub(super) fn is_public(&self, row: Row<'_>) -> bool {
         matches!(self, Self::Cluster(_)) && resource::is_public(row.key)

@@ -8,6 +8,7 @@ mod items;
 pub(crate) mod show;
 mod versions;
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -103,16 +104,23 @@ pub(crate) fn history(
 ) -> Result<Summary> {
     let items = Items::of(source)?;
     let selector = query.what.map(|text| items.selector(text, Selector::Prefix)).transpose()?;
-    let selects = |row: Row<'_>| match &selector {
+    // A node that does not expire was registered by hand, so its changes are no heartbeats.
+    let selects = |row: Row<'_>, is_static: bool| match &selector {
         Some(selector) => items.selects(selector, row),
-        None => Ok(items.class(row) != Some(Class::Presence)),
+        None => Ok(is_static || items.class(row) != Some(Class::Presence)),
     };
+    let mut statics = HashSet::new();
     let period = Period::new(log, query)?;
     let mut versions = Versions::new(&items, query.diff);
     // The second pass meets any damage again, and lists what came before it.
     drop(period.read(log, |record, is_within| {
+        if let Record::Change(row, ..) | Record::Page(row, _) = record
+            && items.is_static_presence(row)
+        {
+            statics.insert(row.key.to_vec());
+        }
         if let Record::Change(row, ..) = record {
-            versions.follow(row, is_within && selects(row)?);
+            versions.follow(row, is_within && selects(row, statics.contains(row.key))?);
         }
         Ok(true)
     }));
@@ -130,7 +138,7 @@ pub(crate) fn history(
         };
         from = commit_time(row.at);
         let (before, after) = (versions.get(row.table, row.key), versions.change(row)?);
-        if !is_within || !selects(row)? {
+        if !is_within || !selects(row, statics.contains(row.key))? {
             summary.heartbeats += u64::from(is_within && selector.is_none());
             return Ok(true);
         }
