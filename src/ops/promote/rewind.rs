@@ -85,6 +85,13 @@ impl EarlierState {
             .await?
             .ok_or_else(Error::stopped)?;
         let record = status::inspect(route).await?;
+        // The claim would refuse it too, but only after the replica was marked as half written.
+        if let Some(began) = record.as_ref().map(|one| &one.scope.layout).filter(|one| **one != route.scope.layout) {
+            let now = &route.scope.layout;
+            return Err(Error::config(format!(
+                "the pipeline began as `{began}`, and is now `{now}`; change the configuration back"
+            )));
+        }
         let keeps_foreign = record.as_ref().is_some_and(|one| one.foreign) && !(fill.prune || config.permissions.prune);
         let reached = record.map(|record| record.frontier().tail()).unwrap_or_default();
         let is_complete = restored.later || Some(at.as_microsecond()) <= log.complete();
