@@ -23,7 +23,7 @@ groups:
           description: >-
             If the source failed now, you would lose the changes of this time. Run `driftless status`, which says what
             the replica waits for; if the source's region is gone, fail over.
-          document: docs/troubleshooting.md, docs/failover.md
+          document: docs/how-to/troubleshooting.md, docs/how-to/failover.md
 
       # A pipeline that has never reached both sides has no `driftless_consistent`. An unknown lag is NaN, which is not
       # above 60.
@@ -41,7 +41,7 @@ groups:
           description: >-
             The pipeline has stopped, or cannot reach the source or the destination. Run `driftless status` on
             {{ $labels.instance }}, which names the reason.
-          document: docs/troubleshooting.md
+          document: docs/how-to/troubleshooting.md
 
       - alert: ChangesHeld
         expr: max_over_time(driftless_state{state="held"}[2m]) == 1
@@ -51,7 +51,7 @@ groups:
           description: >-
             `driftless status` says what the source has lost, and when. Either fail over to the state before that with
             `driftless promote --at TIME`, or accept the changes with `driftless resume`.
-          document: docs/brake.md
+          document: docs/how-to/brake.md
 
       - alert: ReplicaNotReady
         expr: >
@@ -65,7 +65,7 @@ groups:
           description: >-
             The replica is a little late, or something at the source keeps it from being exact. Run `driftless status` and
             `driftless check`, which say what to change.
-          document: docs/monitoring.md#health-checks
+          document: docs/reference/monitoring.md#health-checks
 
       # Looks for pipelines whose process does not answer. Leaves out those of a passive process, and those that a passive process has
       # taken over.
@@ -84,7 +84,7 @@ groups:
           description: >-
             driftless on {{ $labels.instance }} does not answer, and no passive process has taken over. Start it, unless you
             have promoted the replica; if it ends again, the last line of its log says why.
-          document: docs/troubleshooting.md#exit-codes
+          document: docs/how-to/troubleshooting.md#exit-codes
 
       - alert: DriftlessNotScraped
         expr: absent(up{job="driftless"})
@@ -95,7 +95,7 @@ groups:
           description: >-
             Prometheus has no target in the job `driftless`, so it cannot tell whether a replica is healthy. Check that
             driftless runs, and that `scrape_configs` in prometheus.yml has this job.
-          document: docs/monitoring.md#alerts
+          document: docs/reference/monitoring.md#alerts
 
       - alert: DriftlessDown
         expr: avg_over_time(up{job="driftless"}[5m]) < 0.5
@@ -106,7 +106,7 @@ groups:
           description: >-
             Even if another process keeps the replica up to date, no passive process is left for the next failure. Start driftless
             again.
-          document: docs/troubleshooting.md#exit-codes
+          document: docs/how-to/troubleshooting.md#exit-codes
 
       # Replace the 50 GiB by `max_bytes` of your journal. A full journal is normal while the replica is up to date.
       - alert: GapAhead
@@ -123,7 +123,7 @@ groups:
           description: >-
             The source or the journal will soon remove changes that the replica lacks. Bring the destination back, or raise
             `max_slot_wal_keep_size` of the source or `max_bytes` of the journal.
-          document: docs/postgresql.md#the-sources-disk-fills-with-wal, docs/journal.md#when-the-disk-is-full
+          document: docs/how-to/postgresql.md#the-sources-disk-fills-with-wal, docs/explanation/journal.md#when-the-disk-is-full
 
       # Replace the 10 GiB by half of your `max_retained`.
       - alert: SourceKeepsWal
@@ -135,7 +135,7 @@ groups:
           description: >-
             At `max_retained` driftless drops the slot, and the replica has a gap. If the log of driftless names an old
             transaction at the source, end it; otherwise find out why the destination is slow.
-          document: docs/postgresql.md#the-sources-disk-fills-with-wal
+          document: docs/how-to/postgresql.md#the-sources-disk-fills-with-wal
 
       # A gap often opens when a process starts, before the first scrape. The counter then begins at 1, which is no
       # increase, but the last line finds it. Twelve hours keep the alert until morning.
@@ -149,7 +149,7 @@ groups:
           description: >-
             The source no longer had changes that the replica needed. driftless corrects the replica by itself; find the
             reason in its log, so that this does not happen again.
-          document: docs/troubleshooting.md#a-gap-was-opened
+          document: docs/how-to/troubleshooting.md#a-gap-was-opened
 
       # The counter does not exist before the first such item.
       - alert: ItemsTooLarge
@@ -161,7 +161,7 @@ groups:
           summary: Replica {{ $labels.pipeline }} lacks items that are too large for the destination
           description: >-
             If you fail over, these items are missing. Run `driftless check`, which names them.
-          document: docs/guarantees.md#what-a-destination-cannot-hold
+          document: docs/explanation/guarantees.md#what-a-destination-cannot-hold
 
       # Replace the two days by twice your `snapshot_every`. Without snapshots the time is NaN.
       - alert: SnapshotOld
@@ -173,7 +173,7 @@ groups:
           description: >-
             Without a new snapshot the journal cannot remove old changes, and grows. The log of driftless says why the
             last snapshots failed.
-          document: docs/journal.md#snapshots
+          document: docs/explanation/journal.md#snapshots
 
       # Each start of a pipeline raises the epoch. It also rises while a side does not answer, but then the replica is not
       # ready.
@@ -186,7 +186,7 @@ groups:
           description: >-
             Two processes take the pipeline from each other, or one process fails again and again. The log of driftless
             on {{ $labels.instance }} says which.
-          document: docs/troubleshooting.md#another-process-has-taken-over
+          document: docs/how-to/troubleshooting.md#another-process-has-taken-over
 
       # A passive process reports NaN, and so does one that has never reached the bucket.
       - alert: BackupOld
@@ -198,7 +198,7 @@ groups:
         annotations:
           summary: The backup of {{ $labels.pipeline }} does not get the latest changes
           description: The bucket or the source does not answer. Run `driftless status`, which names the problem.
-          document: docs/backups.md#what-you-may-rely-on
+          document: docs/how-to/backups.md#what-you-may-rely-on
 
       - alert: BackupFailing
         expr: driftless_backup_failing == 1 and driftless_backup_age_seconds < 300
@@ -207,7 +207,7 @@ groups:
         annotations:
           summary: The backup of {{ $labels.pipeline }} is incomplete
           description: A file of `backup.files` cannot be read, or a restore would stop early. Run `driftless status`.
-          document: docs/backups.md#set-it-up
+          document: docs/how-to/backups.md#set-it-up
 
       # For a daily drill. Only the machine that runs it knows its age; the others report NaN, which `>= 0` leaves out.
       - alert: DrillOld
@@ -218,7 +218,7 @@ groups:
           summary: The last drill of {{ $labels.pipeline }} that passed is {{ $value | humanizeDuration }} old
           description: >-
             The drill fails, or no longer runs, so a failover may fail too. Run `driftless drill`, which names the problem.
-          document: docs/survive-a-region.md#rehearse-it
+          document: docs/how-to/survive-a-region.md#rehearse-it
 
       # Remove this rule if you run no drills, for example because the cluster's keys are in a KMS or an HSM.
       - alert: DrillNeverPassed
@@ -231,4 +231,4 @@ groups:
           summary: No drill of {{ $labels.pipeline }} has passed yet
           description: >-
             Nothing shows that an auth server can run on this replica. Run `driftless drill`, and schedule it daily.
-          document: docs/survive-a-region.md#rehearse-it
+          document: docs/how-to/survive-a-region.md#rehearse-it

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks the alert rules and the dashboard: promtool tests the rules, and docs/monitoring.md must name each of their
+# Checks the alert rules and the dashboard: promtool tests the rules, and docs/reference/monitoring.md must name each of their
 # metrics and each alert.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -10,7 +10,7 @@ if ! command -v promtool >/dev/null 2>&1; then
 fi
 
 rules=monitoring/rules.yaml
-document=docs/monitoring.md
+document=docs/reference/monitoring.md
 promtool check rules "$rules"
 promtool test rules monitoring/rules.test.yaml
 

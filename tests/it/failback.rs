@@ -216,11 +216,11 @@ fn other_name() -> Item {
     item("/cluster_configuration/name", &json!({ "spec": spec }))
 }
 
-/// Runs the commands of docs/failover.md at a terminal that answers `y`, and expects the output that it shows.
+/// Runs the commands of docs/how-to/failover.md at a terminal that answers `y`, and expects the output that it shows.
 #[test]
 #[ignore = "make test-long"]
 fn the_runbook_works_as_it_is_written() {
-    const RUNBOOK: &str = include_str!("../../docs/failover.md");
+    const RUNBOOK: &str = include_str!("../../docs/how-to/failover.md");
     const TERMINAL: &str = "import os, subprocess, sys; ours, its = os.openpty(); os.write(ours, b'y\\n'); \
         sys.exit(subprocess.call(sys.argv[1:], stdin=its))";
     let commands = RUNBOOK.lines().filter_map(|line| line.trim().strip_prefix("driftless ")?.split_once(" -c "));

@@ -1,4 +1,4 @@
-//! `replay --test-cluster`, by the recipe in docs/test-cluster.md. `openssl` computes the expected pseudonyms.
+//! `replay --test-cluster`, by the recipe in docs/how-to/test-cluster.md. `openssl` computes the expected pseudonyms.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
@@ -82,7 +82,7 @@ fn sh(command: &mut Command) -> String {
 
 /// Returns a code block of the page, with this test's name, paths and times.
 fn printed(past: &Past, language: &str, number: usize) -> String {
-    let page = include_str!("../../docs/test-cluster.md").replace("\n   ", "\n");
+    let page = include_str!("../../docs/how-to/test-cluster.md").replace("\n   ", "\n");
     let block = page.split("```").filter_map(|block| block.strip_prefix(language)).nth(number).unwrap();
     let folder = past.site.folder().display();
     block

@@ -1,4 +1,4 @@
-"""What was deleted by mistake comes back into a running cluster, with the commands of docs/history.md."""
+"""What was deleted by mistake comes back into a running cluster, with the commands of docs/how-to/history.md."""
 
 import json
 

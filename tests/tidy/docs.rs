@@ -156,7 +156,7 @@ fn configuration_keys() -> BTreeSet<(String, String)> {
 
 #[test]
 fn each_configuration_key_is_described() {
-    let text = std::fs::read_to_string(root().join("docs/configuration.md")).unwrap();
+    let text = std::fs::read_to_string(root().join("docs/reference/configuration.md")).unwrap();
     let keys = configuration_keys();
     assert!(keys.len() > 30, "the configuration keys are no longer found where this test looks: {keys:?}");
     // `table` is an alias of `table_name`.
@@ -164,7 +164,7 @@ fn each_configuration_key_is_described() {
     report(
         keys.iter()
             .filter(|(_, key)| !described(key))
-            .map(|(path, key)| format!("{path}: `{key}` is not described in docs/configuration.md"))
+            .map(|(path, key)| format!("{path}: `{key}` is not described in docs/reference/configuration.md"))
             .collect(),
     );
 }
@@ -199,7 +199,7 @@ fn metric_names_are_defined_only_in_telemetry() {
 
 #[test]
 fn described_and_defined_metrics_are_the_same() {
-    let text = std::fs::read_to_string(root().join("docs/monitoring.md")).unwrap();
+    let text = std::fs::read_to_string(root().join("docs/reference/monitoring.md")).unwrap();
     let described: BTreeSet<String> = text
         .split('`')
         .skip(1)
@@ -209,8 +209,10 @@ fn described_and_defined_metrics_are_the_same() {
         .collect();
     let metrics = metrics();
     assert!(!metrics.is_empty(), "metrics are no longer registered where this test looks");
-    let missing = metrics.difference(&described).map(|name| format!("docs/monitoring.md: `{name}` is not described"));
-    let gone = described.difference(&metrics).map(|name| format!("docs/monitoring.md: there is no metric `{name}`"));
+    let missing =
+        metrics.difference(&described).map(|name| format!("docs/reference/monitoring.md: `{name}` is not described"));
+    let gone =
+        described.difference(&metrics).map(|name| format!("docs/reference/monitoring.md: there is no metric `{name}`"));
     report(missing.chain(gone).collect());
 }
 

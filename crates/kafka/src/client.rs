@@ -155,7 +155,9 @@ pub(crate) fn of_code(attempt: &str, code: Code, reason: &str) -> Error {
         Code::Authentication | Code::SaslAuthenticationFailed | Code::UnsupportedSASLMechanism => {
             Error::refused(format!("{what}; check `sasl_mechanism`, `username` and `password`"))
         }
-        code if is_refusal(code) => Error::refused(format!("{what}; grant the permissions that docs/kafka.md lists")),
+        code if is_refusal(code) => {
+            Error::refused(format!("{what}; grant the permissions that docs/how-to/kafka.md lists"))
+        }
         Code::InvalidReplicationFactor | Code::InvalidPartitions | Code::InvalidConfig | Code::PolicyViolation => {
             Error::config(format!("{what}; change `replication_factor`, or create the topic yourself"))
         }

@@ -1,5 +1,5 @@
 //! Seals a record, so that a reader notices if it was forged, changed, or moved to another key, partition or topic.
-//! Pure. docs/encodings.md has the bytes.
+//! Pure. docs/reference/encodings.md has the bytes.
 //!
 //! With a [`Key`], the seal is AES-256-GCM-SIV. Its nonce comes from the record's [`Serial`], which other partitions
 //! use too; unlike plain GCM, this mode is made for nonces that repeat. Without a key, the seal is a checksum, which

@@ -9,7 +9,7 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  # Gives the metrics the label job="driftless", which the alerts in docs/monitoring.md use.
+  # Gives the metrics the label job="driftless", which the alerts in docs/reference/monitoring.md use.
   jobLabel: app.kubernetes.io/name
   selector:
     matchLabels:

@@ -1,4 +1,4 @@
-//! Promises that driftless breaks today (docs/dynamodb.md, "Known faults"). Each test asserts the promise, and expects
+//! Promises that driftless breaks today (docs/how-to/dynamodb.md, "Known faults"). Each test asserts the promise, and expects
 //! that assertion to fail, and no other. If you mend a fault, remove its `should_panic` and its passage in the docs.
 //!
 //! Each case is set up in virtual time, so that it fails alike on any machine.

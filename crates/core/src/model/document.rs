@@ -39,6 +39,6 @@ pub fn decode<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
 pub fn damaged() -> Error {
     Error::corrupt(
         "a record of driftless is damaged, or another program has changed it; \"Records in a destination\" in \
-         docs/encodings.md says where it is and how to replace it",
+         docs/reference/encodings.md says where it is and how to replace it",
     )
 }

@@ -1,4 +1,4 @@
-//! The names and the manifests of a backup's objects. `docs/encodings.md` describes them. Pure.
+//! The names and the manifests of a backup's objects. `docs/reference/encodings.md` describes them. Pure.
 
 use std::path::PathBuf;
 

@@ -357,7 +357,7 @@ mod tests {
 
     #[test]
     fn filter_docs_list_prefixes_and_profile_of_each_class() {
-        let text = include_str!("../../../../docs/filters.md");
+        let text = include_str!("../../../../docs/reference/filters.md");
         for class in Class::ALL {
             let row = format!("| `{}` |", class.name());
             let line = text.lines().find(|line| line.starts_with(&row)).unwrap_or_else(|| panic!("no row {row}"));
