@@ -10,6 +10,7 @@ COPY .git .git
 COPY benches benches
 COPY examples examples
 COPY crates crates
+COPY packaging/clone.schema.json packaging/
 COPY src src
 COPY tests tests
 RUN cargo build --release --locked --package driftless

@@ -41,14 +41,15 @@ impl Archive {
     pub(super) fn load(args: &ArchiveArgs, load: impl FnOnce(&Target) -> Result<Config>) -> Result<Self> {
         let keys = identity(args.identity.as_deref())?;
         let from = args.from.as_ref().zip(keys.clone()).map(|(uri, keys)| Backup::new(uri, keys)).transpose()?;
-        let (config, _state) = match args.config.clone() {
-            Some(config) => (load(&Target { config, pipelines: args.pipelines.clone() })?, None),
-            None => {
-                let failed = |error| Error::config("cannot create a temporary folder; set TMPDIR").because(error);
-                let state = TempDir::with_prefix("driftless-").map_err(failed)?;
-                (Config { state_dir: state.path().join("state"), ..config::empty()? }, Some(state))
-            }
-        };
+        let (config, _state) =
+            match from.is_none() || args.target.config.given.is_some() || !args.target.pipelines.is_empty() {
+                true => (load(&args.target)?, None),
+                false => {
+                    let failed = |error| Error::config("cannot create a temporary folder; set TMPDIR").because(error);
+                    let state = TempDir::with_prefix("driftless-").map_err(failed)?;
+                    (Config { state_dir: state.path().join("state"), ..config::empty()? }, Some(state))
+                }
+            };
         if keys.is_some() && from.is_none() {
             configured(&config)?;
         }

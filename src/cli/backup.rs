@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use driftless_core::error::{Error, Result};
+use driftless_core::error::Result;
 use driftless_core::telemetry::waits::waiting;
 use driftless_journal::backup::{Report, Repository, SnapshotInfo};
 use serde_json::json;
@@ -17,8 +17,7 @@ use crate::ops::backup::{self, BackedUp};
 
 pub(super) fn run(options: &Backup, printer: Printer) -> Result<Exit> {
     let Some(command @ (BackupCommand::Ls(args) | BackupCommand::Verify(args))) = &options.command else {
-        let target = options.target.as_ref().ok_or_else(|| Error::config("cannot make a backup: add `-c FILE`"))?;
-        return block_on(Box::pin(now(&Replicator::new(load(target)?)?, printer)));
+        return block_on(Box::pin(now(&Replicator::new(load(&options.target)?)?, printer)));
     };
     let backups = Archive::load(args, load)?.backups()?;
     block_on(async {

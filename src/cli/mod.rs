@@ -34,7 +34,6 @@ use std::time::Duration;
 
 use archive::Archive;
 use args::{ArchiveArgs, Cli, Command, Follow, LogFormat, Output, Overwrite, Target};
-use clap::Parser as _;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Level, Slice};
 use driftless_core::telemetry::waits;
@@ -59,7 +58,7 @@ const SHUTDOWN: Duration = Duration::from_millis(250);
 
 /// Runs the program: parses the command line, does the work, reports an error, and returns the exit code.
 pub fn main() -> Exit {
-    let Cli { command, output } = match Cli::try_parse() {
+    let Cli { command, output, .. } = match Cli::read() {
         Ok(cli) => cli,
         // clap also returns the texts of `--help` and `--version` as errors, but prints them to stdout.
         Err(error) => {
@@ -71,7 +70,7 @@ pub fn main() -> Exit {
     start_logs(output);
     keep_memory_private();
     let started_as = geteuid();
-    let done = run(&command, Printer { json: output.json });
+    let done = run(&command, Printer { json: output.json, verbose: output.verbose > 0 });
     if geteuid() != started_as && !matches!(done, Ok(Exit::Done)) {
         tracing::info!("this command ran as {}, who owns `state_dir` or its folder", user::name(geteuid().as_raw()));
     }
@@ -150,6 +149,7 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
         Command::History(options) => undo::history(options, printer),
         Command::Show(options) => undo::show(options, printer),
         Command::Journal(what) => journal::run(what, printer),
+        Command::Schema => printer.text(include_str!("../../packaging/clone.schema.json")).map(|()| Exit::Done),
         Command::Completions { shell } => manual::completions(*shell, printer).map(|()| Exit::Done),
         Command::Man { dir } => manual::pages(dir).map(|()| Exit::Done),
         #[cfg(feature = "sqlite")]
@@ -160,11 +160,11 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
 }
 
 fn reverse(Reverse { target, output }: &Reverse, printer: Printer) -> Result<Exit> {
-    let (all, text) = (read(target)?, ops::reverse::reverse(&target.config, &target.pipelines));
+    let (all, text) = (read(target)?, ops::reverse::reverse(target.config.path(), &target.pipelines));
     // Only that thread changes its user: only root may be able to write beside the configuration.
     let check = || block_on(failover::refuse_replicas(&enter(all, target)?));
     std::thread::scope(|scope| scope.spawn(check).join()).map_err(|_| Error::bug("cannot ask the destinations"))??;
-    failover::write_like(&target.config, output.as_deref(), &text?, printer).map(|()| Exit::Done)
+    failover::write_like(target.config.path(), output.as_deref(), &text?, printer).map(|()| Exit::Done)
 }
 
 async fn drop_slot(config: &Config, target: &Target, printer: Printer) -> Result<Exit> {
@@ -251,7 +251,7 @@ fn load_for_history(args: &ArchiveArgs, overwrite: Overwrite) -> Result<Archive>
              the backend that was live then"
         );
     }
-    archive.config.select(&args.pipelines)?;
+    archive.config.select(&args.target.pipelines)?;
     Ok(archive)
 }
 
@@ -282,7 +282,13 @@ fn load_as_named(target: &Target) -> Result<Config> {
 
 /// Reads the configuration of all pipelines.
 fn read(target: &Target) -> Result<Config> {
-    let config = config::load(&target.config)?;
+    if target.config.given.is_none() && matches!(target.config.path().try_exists(), Ok(false)) {
+        return Err(Error::config(format!(
+            "cannot find {}; name your configuration with `-c FILE`, or write one: `driftless init --help`",
+            target.config.path().display()
+        )));
+    }
+    let config = config::load(target.config.path())?;
     for note in &config.notes {
         tracing::info!("{note}");
     }
@@ -304,8 +310,8 @@ fn enter(mut config: Config, target: &Target) -> Result<Config> {
     let shared: Vec<_> = config.sources().flat_map(|one| one.shares.into_iter().chain([one.reader])).collect();
     let names = config.names().into_iter().chain(shared.iter().map(String::as_str));
     let folders: Vec<_> = names.map(|name| Local::new(&config.state_dir, name)).collect();
-    user::become_owner(&config.state_dir, &folders, &target.config)?;
-    user::warn_of_other_writers(&target.config);
+    user::become_owner(&config.state_dir, &folders, target.config.path())?;
+    user::warn_of_other_writers(target.config.path());
     // A change of the user resets this setting.
     keep_memory_private();
     folders.iter().try_for_each(Local::refuse_links)?;

@@ -16,7 +16,7 @@ use driftless_engine::status::BackupStatus;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::cli::watch::Screen;
+use crate::cli::watch::{Screen, cut};
 use crate::ops::outcome::{CheckResult, Copied, Dropped, Policy, Verified};
 use crate::ops::view::{State, View, Views};
 
@@ -25,6 +25,8 @@ use crate::ops::view::{State, View, Views};
 pub(crate) struct Printer {
     /// Whether to print JSON instead of text.
     pub json: bool,
+    /// Whether the text of `check` also has its notes.
+    pub verbose: bool,
 }
 
 impl Printer {
@@ -78,6 +80,7 @@ impl Printer {
         let is_coloured = width().is_some() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
         findings.iter().try_for_each(|finding| match self.json {
             true => self.event("finding", finding, ""),
+            false if finding.severity == Level::Note && !self.verbose => Ok(()),
             false => self.text(&finding_text(finding, is_coloured)),
         })?;
         let count = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
@@ -87,6 +90,10 @@ impl Printer {
             (0, 0) => "nothing wrong was found\n".to_owned(),
             (0, _) => format!("{}; `run` can start\n", counted(warnings, "warning")),
             _ => format!("{}, {}\n", counted(errors, "error"), counted(warnings, "warning")),
+        };
+        let summary = match count(Level::Note) {
+            notes @ 1.. if !self.verbose => format!("{} (-v shows {})\n", summary.trim_end(), counted(notes, "note")),
+            _ => summary,
         };
         self.event("checked", &json!({ "errors": errors, "warnings": warnings }), &summary)
     }
@@ -189,23 +196,43 @@ pub(super) fn table(views: &[View]) -> String {
         let [consistent, lag, behind] = if view.state == State::Promoted { ["-"; 3].map(str::to_owned) } else { cells };
         [view.name.clone(), view.state.to_string(), consistent, lag, behind]
     });
-    let mut out = columns(["PIPELINE", "STATE", "CONSISTENT", "LAG", "CHANGES BEHIND"], rows);
+    let head = ["PIPELINE", "STATE", "CONSISTENT", "LAG", "CHANGES BEHIND"];
+    let excess = columns(head, rows.clone()).lines().map(str::len).max().unwrap_or(0).saturating_sub(COLUMNS);
+    let room = views.iter().map(|view| view.name.len()).max().unwrap_or(0).saturating_sub(excess);
+    let mut out = columns(head, rows.map(|[name, state, is, lag, behind]| [cut(&name, room), state, is, lag, behind]));
     for view in views {
-        let said = sentence(view);
-        if !said.is_empty() {
-            out.push_str(&line(format!("{}: {said}", view.name)));
-        }
-        out.extend(view.backup.iter().map(|backup| line(format!("{}: {}", view.name, backup_sentence(backup)))));
-        if view.left_out > 0 {
-            let count = number(view.left_out);
-            out.push_str(&format!(
-                "{}: {count} changes were left out, because the destination cannot hold their items; `driftless check` \
-                 names such items\n",
-                view.name
-            ));
-        }
+        let why = "because the destination cannot hold their items; `driftless check` names such items";
+        let all = [
+            Some(sentence(view)).filter(|said| !said.is_empty()),
+            view.backup.as_ref().map(backup_sentence),
+            (view.left_out > 0).then(|| format!("{} changes were left out, {why}", number(view.left_out))),
+            view.host.as_ref().map(|host| format!("runs on {host}")),
+        ];
+        out.extend(all.iter().flatten().map(|said| wrapped(&format!("{}: {said}", view.name))));
     }
     out
+}
+
+/// The width of `status`, also in a pipe.
+const COLUMNS: usize = 80;
+
+/// Returns `text` in lines of at most [`COLUMNS`], all but the first indented. A command in backticks stays in one line
+/// if it fits, so that it can be pasted.
+fn wrapped(text: &str) -> String {
+    let (mut rest, mut out) = (printable(text), String::new());
+    while let Some((limit, _)) = rest.char_indices().nth(COLUMNS) {
+        let mut spaces = rest.rmatch_indices(' ').map(|(at, _)| at).filter(|at| (3..=limit).contains(at));
+        let outside = spaces.clone().find(|at| rest[*at..].matches('`').count().is_multiple_of(2));
+        let (first, more) = rest.split_at(outside.or(spaces.next()).unwrap_or(limit));
+        out.extend([
+            first, "
+",
+        ]);
+        rest = format!("  {}", more.trim_start());
+    }
+    out + &rest
+        + "
+"
 }
 
 /// Says how current the backup of a running pipeline is.
@@ -374,6 +401,21 @@ mod tests {
                 sentence(&View { consistent: true, lag_seconds: Some(lag), ..View::new("a", state, reason) }),
                 said
             );
+        }
+    }
+
+    #[test]
+    fn status_fits_80_columns_and_keeps_commands_whole() {
+        const COMMAND: &str = "`driftless promote --at 2026-04-01T12:10:30.123456Z`";
+        for words in 0..40 {
+            let why = driftless_engine::reason::Reason::Failed(format!(
+                "{}{COMMAND} {}",
+                "é ".repeat(words),
+                "é".repeat(200)
+            ));
+            let table = table(&[View::new(&"n".repeat(50), State::DestinationStalled, [why])]);
+            assert!(table.lines().all(|line| line.chars().count() <= 80) && table.contains(COMMAND), "{table}");
+            assert_eq!(table.matches('é').count(), words + 200);
         }
     }
 

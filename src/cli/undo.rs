@@ -30,7 +30,7 @@ fn load(args: &ArchiveArgs) -> Result<Archive> {
 fn journals(archive: &Archive, args: &ArchiveArgs) -> Result<Vec<(AnyPipeline, Log)>> {
     let (config, chosen) = (&archive.config, archive.one_source()?);
     for back in chosen.iter().take(1).map(|one| direction::back_name(Slice::pipeline(&one.name))) {
-        if args.pipelines.is_empty() && config.state_dir.join(&back).join(FOLDER).is_dir() {
+        if args.target.pipelines.is_empty() && config.state_dir.join(&back).join(FOLDER).is_dir() {
             tracing::warn!("this history lacks the time after a failover; for that, add -p {back}");
         }
     }
@@ -163,7 +163,7 @@ fn print_items(all: &Shown, options: &Show, printer: Printer) -> Result<Exit> {
 const NO_SNAPSHOT: &str = "no snapshot reaches that moment without a gap";
 
 /// Says why there is nothing to show. Does not repeat the user's words, which may name a token.
-fn absence(shown: &Shown, target: &ArchiveArgs) -> String {
+fn absence(shown: &Shown, ArchiveArgs { target, from, identity }: &ArchiveArgs) -> String {
     let Some(Deletion { name, time, last, is_public }) = &shown.deleted else {
         return match shown.is_partial {
             true => format!("cannot show the item: {NO_SNAPSHOT}; `driftless journal ls` lists the snapshots"),
@@ -174,10 +174,10 @@ fn absence(shown: &Shown, target: &ArchiveArgs) -> String {
     };
     let remedy = last.as_ref().map_or("the history lacks its last version".to_owned(), |last| {
         // A backup has no positions, and no time lies between a write and a delete with the same commit time.
-        let is_unnamed = target.identity.is_some() && matches!(last, Bound::Position(..));
+        let is_unnamed = identity.is_some() && matches!(last, Bound::Position(..));
         let last = if is_unnamed { when(*time) } else { last.to_string() };
-        let [config, identity] = [&target.config, &target.identity].map(|file| file.as_ref()?.to_str());
-        let given = [("-c", config), ("--from", target.from.as_deref()), ("--identity", identity)];
+        let [config, identity] = [&target.config.given, identity].map(|file| file.as_ref()?.to_str());
+        let given = [("-c", config), ("--from", from.as_deref()), ("--identity", identity)];
         let mut words = match is_unnamed {
             true => vec!["driftless", "history", name, "--diff", "--since", &last],
             false => vec!["driftless", "show", name, "--at", &last],

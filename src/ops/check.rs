@@ -327,7 +327,7 @@ impl Findings {
         if route.source.topic.is_none()
             && let Some(owner) = self.live_owner(route, record).await
         {
-            let what = format!("another process runs the pipeline ({})", owner.0);
+            let what = format!("another process runs the pipeline, on {}", owner.host());
             self.add("dst", Level::Warning, what, "`run` would stand by; `run --takeover` takes over at once");
         }
     }

@@ -120,7 +120,12 @@ pub(crate) fn peek(local: &Local) -> Option<Owner> {
 fn named(id: Uuid) -> Owner {
     // Empty if the system has no boot id.
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    Owner(format!("{id}@{}", boot.trim()))
+    Owner(format!("{id}@{} {}", boot.trim(), host()))
+}
+
+/// Returns the name of this host. In Kubernetes, that is the name of the pod.
+pub(super) fn host() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 #[cfg(test)]

@@ -62,7 +62,7 @@ fn sentence(reason: &Reason) -> String {
         Reason::Copying => "copying all rows".into(),
         Reason::Comparing => "comparing the source with the data in the destination".into(),
         Reason::Resyncing => "comparing both sides and correcting the replica".into(),
-        Reason::OwnedBy(owner) => format!("owned by {owner}"),
+        Reason::OwnedBy(owner) => format!("owned by a process on {owner}"),
         Reason::Locked(remedy) => format!("another process of this machine runs a pipeline of this name; {remedy}"),
         Reason::Assigned => "the consumer group has assigned this partition to this process".into(),
         Reason::AssignedElsewhere => "another process applies this partition".into(),
@@ -84,7 +84,7 @@ fn sentence(reason: &Reason) -> String {
         Reason::NeverCompleted => "none has completed the replica".into(),
         Reason::NoProcess => "no process of this machine runs the pipeline".into(),
         Reason::Unresponsive => "the process that runs the pipeline does not answer; restart it".into(),
-        Reason::RunElsewhere(owner) => format!("run by another process, {owner}"),
+        Reason::RunElsewhere(owner) => format!("run by another process, on {owner}"),
         Reason::Ended(error) => format!("the last process ended with: {error}"),
         Reason::SourceFailed(error) => format!("the source did not answer: {error}"),
         Reason::Promoted(at) => {

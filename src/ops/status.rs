@@ -63,6 +63,7 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
     view.reasons.extend(rollback.map(|sign| Reason::Differs(format!("the source was rolled back: {sign}"))));
     if state != State::Stopped {
         view.state = state;
+        view.host = (state != State::Passive).then(owner::host);
         view.reasons = of_process
             .into_iter()
             .chain(view.reasons.iter().filter(|one| **one != Reason::NoProcess).cloned())
@@ -79,7 +80,8 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
         && seen.is_run_elsewhere(&route, route.timing.limits.owner_watch).await?
     {
         view.state = remote_state(record, &route.scope.extent, view.consistent);
-        view.reasons = Reasons::from_iter([Reason::RunElsewhere(record.owner.0.clone())]);
+        view.reasons = Reasons::from_iter([Reason::RunElsewhere(record.owner.host().to_owned())]);
+        view.host = Some(record.owner.host().to_owned());
     }
     view.reasons.extend(route.local.differences(&route.sides()).map(Reason::Differs));
     view.reasons.extend(route.local.end_reason().filter(|_| view.state == State::Stopped).map(Reason::Ended));

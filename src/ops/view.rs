@@ -1,6 +1,7 @@
 //! The status of a pipeline, as `status --json` and `/status.json` show it. Field names are stable, because scripts
 //! read them.
 
+use std::collections::BTreeSet;
 use std::mem::discriminant;
 
 use driftless_core::model::{Checkpoint, Position, Slice};
@@ -84,6 +85,8 @@ pub struct View {
     pub name: String,
     /// What the pipeline is doing.
     pub state: State,
+    /// The host or pod that runs the pipeline; null if none is known. For a topic, those of all its partitions.
+    pub host: Option<String>,
     /// Whether the destination equals a state that the source had, with nothing missing.
     pub consistent: bool,
     /// Whether the destination was consistent at its last write. If so, it holds the state that the source had at
@@ -170,7 +173,9 @@ impl View {
         let unknown = parts.iter().filter(|one| one.lag_seconds.is_none()).count();
         reasons.extend((1..parts.len()).contains(&unknown).then_some(Reason::UnknownPartitions(unknown)));
         let sum = |field: fn(&Self) -> u64| parts.iter().map(field).sum();
+        let hosts: BTreeSet<_> = parts.iter().filter_map(|one| one.host.clone()).collect();
         Self {
+            host: hosts.into_iter().reduce(|all, next| format!("{all}, {next}")),
             consistent: parts.iter().all(|one| one.consistent),
             was_consistent: parts.iter().all(|one| one.was_consistent),
             lag_seconds: parts.iter().filter_map(|one| one.lag_seconds).reduce(f64::max),
@@ -196,6 +201,11 @@ impl From<&Status> for View {
         Self {
             name: status.name.clone(),
             state: status.into(),
+            host: match (&status.reason, status.phase) {
+                (Some(Reason::OwnedBy(host)), _) => Some(host.clone()),
+                (_, Phase::Passive | Phase::Stopped) => None,
+                _ => Some(super::owner::host()),
+            },
             consistent: status.is_known_consistent(),
             was_consistent: has_been_consistent(status),
             lag_seconds: status.lag.map(|lag| lag.as_secs_f64()),

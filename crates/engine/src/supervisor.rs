@@ -178,7 +178,7 @@ impl Pipeline {
             if !reported {
                 reported = true;
                 self.refuse_name_clash(record.as_ref()).await?;
-                let owner = record.as_ref().map(|record| record.owner.0.clone()).unwrap_or_default();
+                let owner = record.as_ref().map(|record| record.owner.host().to_owned()).unwrap_or_default();
                 report::passive(settings.id.as_str(), &owner, settings.timing.limits.takeover);
                 self.status.update(|status| {
                     status.phase = Phase::Passive;

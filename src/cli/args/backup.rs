@@ -7,13 +7,10 @@ use clap::{Args, Subcommand};
 /// Where the history comes from: the journal of a configuration, or a backup.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ArchiveArgs {
-    /// Configuration file; not needed with --from
-    #[arg(short, long, value_name = "FILE", env = "DRIFTLESS_CONFIG", required_unless_present = "from")]
-    pub config: Option<PathBuf>,
-    /// Only the pipeline of this name; may be given several times
-    #[arg(short, long = "pipeline", value_name = "NAME", requires = "config")]
-    pub pipelines: Vec<String>,
-    /// Read the backup at this URI: s3://…, gs://…, azblob://… or file:///…
+    /// Which configuration.
+    #[command(flatten)]
+    pub target: super::Target,
+    /// Read the backup at this URI, and need no configuration: s3://…, gs://…, azblob://… or file:///…
     #[arg(long, value_name = "URI", requires = "identity")]
     pub from: Option<String>,
     /// The age identity that decrypts the backup; without --from, reads the backup of the configuration
@@ -23,17 +20,13 @@ pub(crate) struct ArchiveArgs {
 
 /// Options of `backup`.
 #[derive(Clone, Debug, Args)]
-#[command(
-    args_conflicts_with_subcommands = true,
-    subcommand_negates_reqs = true,
-    after_help = "\
+#[command(after_help = "\
 Reads the live backend once, and writes a snapshot and the files to the pipeline's `backup`. Works with or without a \
-running `run`, which backs up all the time."
-)]
+running `run`, which backs up all the time.")]
 pub(crate) struct Backup {
     /// Which configuration.
     #[command(flatten)]
-    pub target: Option<super::Target>,
+    pub target: super::Target,
     /// What to do instead.
     #[command(subcommand)]
     pub command: Option<BackupCommand>,

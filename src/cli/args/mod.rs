@@ -1,9 +1,9 @@
 //! The command line: clap types only, no decisions.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use clap::{ArgAction, ArgGroup, Args, Parser, Subcommand, ValueEnum};
+use clap::{ArgAction, ArgGroup, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
 mod backup;
@@ -14,24 +14,27 @@ pub(crate) use self::backup::{ArchiveArgs, Backup, BackupCommand};
 pub(crate) use self::failover::{Drill, Failback, Gate, Promote, Resume, Reverse};
 pub(crate) use self::history::{History, Show};
 
+/// The commands in `--help`, by the time at which an operator needs them.
+const GROUPS: [(&str, &[&str]); 5] = [
+    ("Set up", &["demo", "init", "check", "drill"]),
+    ("Run", &["run", "clone", "backup", "replay", "forget", "drop-slot"]),
+    ("Recover", &["promote", "resume", "restore", "show", "failback", "reverse", "gate"]),
+    ("Inspect", &["status", "verify", "history", "journal"]),
+    ("For other programs", &["schema", "completions", "man"]),
+];
+
 /// The end of `--help`.
-const EXAMPLES: &str = "Examples:
-  driftless init --helm-values values.yaml --to us-west-2 -o clone.yaml   write the configuration for a cluster
-  driftless check  -c clone.yaml            find what would go wrong, without changing anything
-  driftless clone  -c clone.yaml            make one complete copy, then exit
-  driftless run    -c clone.yaml            copy, then follow every change until stopped
-  driftless status -c clone.yaml --watch    show the state and the lag of the replica
-  driftless verify -c clone.yaml --repair   compare both sides, and correct the replica
-  driftless promote -c clone.yaml           make the replica the live backend of its cluster
-  driftless show -c clone.yaml role/dev --at 1h | tctl create -f   bring back a role
-  driftless restore --from s3://backups --identity key.txt --to sqlite:///srv/backend   restore from a backup
+const EXAMPLES: &str = "\
+What happened?
+  The region is gone       driftless promote --wait
+  The backend was wiped    driftless promote --at 10m
+  Both regions are gone    driftless restore --from URI --identity FILE --to URI
+  A role was deleted       driftless show role/dev --at 1h | tctl create -f
 
-A configuration of `teleport backend clone` works unchanged:
-  src: { type: sqlite, path: /var/lib/teleport/backend }
-  dst: { type: postgresql, conn_string: \"postgresql://teleport@db-2/teleport?sslmode=verify-full\" }
-
-Exit codes: 0 done, 1 failed, 2 usage or configuration, 3 another process has taken over,
+Exit codes: 0 done, 1 failed, 2 refused, 3 another process has taken over,
 4 the sides differ, or the journal or backup is damaged.";
+
+const DEFAULT_CONFIG: &str = "/etc/driftless/clone.yaml";
 
 /// The end of `init --help`.
 const INIT: &str = "\
@@ -65,11 +68,10 @@ pub(crate) fn version() -> &'static str {
     &VERSION
 }
 
-/// Keeps a replica of a Teleport cluster's backend (DynamoDB, etcd, PostgreSQL or SQLite), or of any DynamoDB
-/// table, etcd keys or PostgreSQL tables, and never lets it drift.
+/// Disaster recovery for a self-hosted Teleport cluster
 #[derive(Debug, Parser)]
 #[command(name = "driftless", version = version(), propagate_version = true)]
-#[command(after_help = EXAMPLES, max_term_width = 110)]
+#[command(after_help = EXAMPLES, max_term_width = 80)]
 pub(crate) struct Cli {
     /// What to do.
     #[command(subcommand)]
@@ -77,6 +79,39 @@ pub(crate) struct Cli {
     /// How to show results and logs.
     #[command(flatten)]
     pub output: Output,
+    /// Lets `-c` come before the command. clap passes the value on to the command's own [`Target`].
+    #[command(flatten)]
+    _config: ConfigFile,
+}
+
+impl Cli {
+    /// Reads the arguments of the process. clap has no headings for commands, so this writes their part of `--help`.
+    pub(crate) fn read() -> Result<Self, clap::Error> {
+        let (all, mut template) = (Self::command(), "{about}\n\n{usage-heading} {usage}\n".to_owned());
+        let (header, literal) = (*all.get_styles().get_header(), *all.get_styles().get_literal());
+        for (group, names) in GROUPS {
+            template += &format!("\n{header}{group}:{header:#}\n");
+            for (name, about) in names.iter().filter_map(|name| Some((name, all.find_subcommand(name)?.get_about()?))) {
+                template += &format!("  {literal}{name:11}{literal:#}  {about}\n");
+            }
+        }
+        template += &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}");
+        Self::from_arg_matches(&all.help_template(template).try_get_matches()?)
+    }
+}
+
+/// The option `-c`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct ConfigFile {
+    /// Configuration file [default: /etc/driftless/clone.yaml]
+    #[arg(short = 'c', long = "config", global = true, value_name = "FILE", env = "DRIFTLESS_CONFIG")]
+    pub given: Option<PathBuf>,
+}
+
+impl ConfigFile {
+    pub(crate) fn path(&self) -> &Path {
+        self.given.as_deref().unwrap_or(Path::new(DEFAULT_CONFIG))
+    }
 }
 
 /// Options that every command has: the format of results and logs.
@@ -106,21 +141,21 @@ pub(crate) enum LogFormat {
 /// The configuration file, and the pipelines to use from it.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Target {
-    /// Configuration file; Teleport's clone.yaml works unchanged
-    #[arg(short, long, value_name = "FILE", env = "DRIFTLESS_CONFIG")]
-    pub config: PathBuf,
+    /// Which file.
+    #[command(flatten)]
+    pub config: ConfigFile,
     /// Only the pipeline of this name; may be given several times
-    #[arg(short, long = "pipeline", value_name = "NAME")]
+    #[arg(short, long = "pipeline", global = true, value_name = "NAME")]
     pub pipelines: Vec<String>,
 }
 
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Write the configuration that copies a Teleport cluster's state, audit events and recordings
+    /// Write the configuration from teleport.yaml or Helm values
     #[command(after_help = INIT)]
     Init(Init),
-    /// Copy everything once, remove what the source no longer has, then exit
+    /// Copy everything once, then exit
     #[command(after_help = "\
 Continues an interrupted `clone`. Refuses a destination that holds data which this pipeline did not write, unless the \
 configuration sets `force: true`. Also refuses a replica to which others have added items since the last `clone`. Needs \
@@ -136,9 +171,9 @@ With --json the last line is {\"event\":\"done\",\"items\":…,\"bytes\":…,\"s
                             (127.0.0.1:9464)."
     )]
     Run(Follow),
-    /// Make a backup now, for example before an upgrade; or list and verify backups
+    /// Make a backup now, or list and verify backups
     Backup(Backup),
-    /// Write the changes of a past period from the journal or a backup into the destination
+    /// Replay past changes, for example into a test cluster
     #[command(after_help = "\
 Applies the configured filters, and does not contact the source. --since is a time (2026-04-01T12:10:30Z), or a \
 position as `status` and `history --json` print it. The destination must hold the state at --since: `restore --at` \
@@ -146,7 +181,7 @@ creates it. If a replay is interrupted, run it again, and it continues. When it 
 from the destination.\n\n\
 With --json the last line is {\"event\":\"done\",\"name\":…,\"changes\":…,\"first\":…,\"last\":…,…}.")]
     Replay(Replay),
-    /// Write the state at a past time from the journal or a backup into an empty destination
+    /// Restore a backup, or a past state, into an empty backend
     #[command(after_help = "\
 Takes the journal's newest snapshot before that time (`journal.snapshot_every`), and the changes after it. The result \
 is the state before the first transaction that was committed after that time. Applies the configured filters, and does \
@@ -158,14 +193,14 @@ With --json the last line is {\"event\":\"done\",\"name\":…,\"at\":…,\"items
     History(History),
     /// Print a resource as it was at a past time, for `tctl create -f`
     Show(Show),
-    /// Compare both sides, also while they change; exit code 4 if they differ
+    /// Compare the replica with its source, also while they change
     #[command(after_help = "While `run` follows the source, changes that are still in flight do not count as \
                             differences, and --repair asks that process to correct the replica. If no process follows \
-                            the source, `verify` compares both sides as they are.")]
+                            the source, `verify` compares both sides as they are. Exit code 4 if they differ.")]
     Verify(Verify),
     /// Show the state and the lag of each pipeline
     Status(Status),
-    /// Fail over: make the replica the live backend of its cluster, after an outage or for a planned move
+    /// Fail over: make the replica the live backend
     #[command(after_help = "\
 Says whether the source is healthy, silent, still written, or no longer the cluster. From a healthy source, it first \
 copies the last changes, and compares both sides. Any other needs --source-lost, or your answer at the terminal. \
@@ -173,17 +208,17 @@ Refuses a replica on which the standby cannot run. Afterwards driftless writes n
 prints the steps that are left. After a crash, run the same command again to finish.\n\n\
 Exit codes, also of --dry-run: 0 promoted (now or earlier), 1 failed, 2 refused.")]
     Promote(Promote),
-    /// Accept the changes that the brake holds, because the source is right
+    /// Accept the changes that the brake holds
     #[command(after_help = "\
 `promote --dry-run` shows what waits. A running process applies it at once, on whichever machine it runs.")]
     Resume(Resume),
-    /// After `promote`: make the old backend the replica, so that the next `promote` goes back
+    /// After `promote`: make the old backend the replica
     #[command(after_help = "\
 Needs an answer from both sides, and no auth server on the old one. Fetches the last recordings, turns the pipelines \
 around, and waits until the old backend is a complete replica. Lists what only the old backend had, for `tctl create`. \
 From then on, `run` with the same file follows the live backend. If it is interrupted, run it again.")]
     Failback(Failback),
-    /// Rehearse a failover: start an auth server on a scratch copy, and measure how long it takes
+    /// Rehearse a failover with an auth server on a scratch copy
     #[command(
         after_help = "Copies the destination into a temporary SQLite backend in `state_dir`, and starts your own \
                             `teleport` on it. That server listens only on 127.0.0.1, and cannot act on other systems, \
@@ -193,22 +228,22 @@ From then on, `run` with the same file follows the live backend. If it is interr
                             stop `run`. Exit code 1 if the rehearsal fails."
     )]
     Drill(Drill),
-    /// Exit with 0 only if the replica was promoted, so an auth server may start; use it in an init container
+    /// Exit with 0 only if an auth server may start on the replica
     Gate(Gate),
-    /// Write a new configuration whose source is the promoted backend, to replicate it to a third place
+    /// After `promote`: write a configuration for a new replica
     #[command(after_help = "\
 Use it after `promote`. Swaps `src` and `dst`; then change `dst`. To return to the old backend, use `failback`.")]
     Reverse(Reverse),
-    /// Remove a pipeline: remove its checkpoints, replication slot and journal; the copied data stays
+    /// Remove a pipeline's checkpoints, slot and journal
     #[command(after_help = "\
 Drops the replication slot at a PostgreSQL source. Removes the journal, so you can no longer restore a past state from \
 it. Keeps `replaced.jsonl` in `state_dir`, which may be the only copy of items that driftless has replaced.\n\n\
-Stop the pipeline first. A shared slot and journal are removed with their last pipeline.")]
+Stop the pipeline first. The copied data stays. A shared slot and journal are removed with their last pipeline.")]
     Forget(Target),
-    /// Check the configuration and both sides, and print how to fix each problem
-    #[command(after_help = "Changes nothing anywhere. Exit code 1 if it finds an error, 0 otherwise.")]
+    /// Find what would go wrong, and print how to fix it
+    #[command(after_help = "Changes nothing. Exit code 1 if it finds an error. -v also lists what is in order.")]
     Check(Check),
-    /// Remove the replication slot and publication of a pipeline from its PostgreSQL source
+    /// Remove a pipeline's slot and publication from PostgreSQL
     #[command(
         after_help = "Use it when you remove a pipeline, so that the server stops keeping WAL. A later `run` of \
                             the pipeline finds a gap and resyncs the replica. Refused while the slot is in use. \
@@ -217,15 +252,17 @@ Stop the pipeline first. A shared slot and journal are removed with their last p
                             with 1."
     )]
     DropSlot(Target),
-    /// Inspect a journal: its segments, readers and snapshots, and whether it is undamaged
+    /// List and verify the journal's segments and snapshots
     #[command(
         subcommand,
         after_help = "\
 Changes nothing, so you need not stop `run`. Shows a journal only once if several pipelines share it."
     )]
     Journal(Journal),
-    /// Run a local demo: replicate during writes, kill -9, resume and verify; needs no server
+    /// Watch a simulated cluster survive four disasters
     Demo(Demo),
+    /// Print the JSON Schema of the configuration, for editors
+    Schema,
     /// Print the completion script for your shell
     #[command(after_help = "\
 Bash: driftless completions bash > /etc/bash_completion.d/driftless\n\
@@ -427,17 +464,25 @@ pub(crate) struct Demo {
     /// Keep the demo's files here instead of removing them
     #[arg(long, value_name = "DIR")]
     pub keep: Option<PathBuf>,
+    /// Keep running with the status page, and wait for Enter before each disaster
+    #[arg(long)]
+    pub serve: bool,
 }
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory as _;
-
     use super::*;
 
     #[test]
     fn the_definition_of_the_command_line_is_sound() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn every_command_is_in_one_group() {
+        for command in Cli::command().get_subcommands().map(clap::Command::get_name) {
+            assert_eq!(GROUPS.iter().filter(|(_, names)| names.contains(&command)).count(), 1, "{command}");
+        }
     }
 
     #[test]

@@ -34,8 +34,24 @@ impl fmt::Display for PipelineId {
 /// The id of a pipeline's owner. A process stores its id in `state_dir`, guarded by a file lock. After a restart the
 /// same owner may claim the pipeline at once. Any other owner waits until the pipeline's record has not changed for ten
 /// seconds.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+///
+/// The text is an id, which a space and the name of its host may follow. Only the id is compared: a container gets a
+/// new name at each start.
+#[derive(Clone, Debug, Eq, Serialize, Deserialize)]
 pub struct Owner(pub String);
+
+impl PartialEq for Owner {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.split(' ').next() == other.0.split(' ').next()
+    }
+}
+
+impl Owner {
+    /// Returns the name of the owner's host or pod, or else its id.
+    pub fn host(&self) -> &str {
+        self.0.split_once(' ').map_or(&self.0, |(_, host)| host)
+    }
+}
 
 /// Settings that belong to the pipeline, not to the process that runs it (invariant 3 in `ARCHITECTURE.md`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
