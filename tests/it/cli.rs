@@ -475,3 +475,27 @@ fn an_invalid_configuration_exits_with_2_and_one_line() {
     assert_eq!(status.code(), Some(2));
     assert!(site.log().matches("path").count() == 2, "the log has the errors of both commands: {}", site.log());
 }
+
+#[test]
+fn the_configuration_may_be_named_anywhere_and_the_output_is_short() {
+    use crate::promote::{assert_says, cluster_items};
+    let site = Site::new("front-door", "");
+    let src = SqliteDb::create(site.folder().join("src"), &cluster_items()).yaml();
+    site.configure(&format!("src: {src}\ndst: {}", SqliteDb::at(site.folder().join("dst")).yaml()));
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    let run = |line: &str| site.run_alone(line, &[]);
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
+    assert_says(&run("-c clone.yaml status"), 0, &[&format!("runs on {host}")]);
+    assert_says(&run("journal -c clone.yaml ls"), 0, &[]);
+    assert_says(&run("backup -c clone.yaml -p none ls"), 2, &["cannot find pipeline"]);
+    assert_says(&run("--help"), 0, &["Set up:", "Run:", "Recover:", "Inspect:", "/etc/driftless/clone.yaml"]);
+    assert!(run("--help").stdout.lines().all(|line| line.chars().count() <= 80));
+    assert_eq!(["check", "check -v"].map(|verb| site.run(verb, &[]).stdout.contains("note:")), [false, true]);
+
+    let dst = "{ type: postgresql, conn_string: 'postgresql://db.invalid/x?sslmode=verify-full&sslrootcert=system' }";
+    site.configure(&format!("src: {src}\ndst: {dst}"));
+    assert!(!site.run("check -v", &[]).stdout.contains("is encrypted"));
+    site.configure(&format!("src: {src}\ndst: {}", dst.replace("conn_", "con_")));
+    assert_says(&site.run("check", &[]), 2, &["unknown key `con_string` in `dst`; did you mean `conn_string`?"]);
+}

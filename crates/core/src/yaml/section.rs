@@ -193,6 +193,15 @@ impl<'a> Section<'a> {
         if let Some(entry) = self.entries.iter().find(|entry| entry.key.name != key && shown(&entry.key.name) == key) {
             return self.context.error(entry.key.line, format!("`{key}`{} {MISSING_SPACE}", self.location));
         }
+        let is_near = |entry: &&Entry<'_>| {
+            // Only a short key could be near another known one, or near the rest of a password.
+            !entry.used.get() && strsim::osa_distance(&entry.key.name, key) <= (key.len() / 4).min(2)
+        };
+        if let Some(Entry { key: Key { name, line }, .. }) = self.entries.iter().find(is_near) {
+            return self
+                .context
+                .error(*line, format!("unknown key `{}`{}; did you mean `{key}`?", shown(name), self.location));
+        }
         self.context.error(self.line, format!("`{key}` is missing{}; it must be {meaning}", self.location))
     }
 

@@ -89,13 +89,17 @@ fn transport(endpoint: &Endpoint) -> Option<Finding> {
     let with_roots = format!("{verify}, and sslrootcert=<file> or sslrootcert=system");
     let connection = format!("the connection to {target}");
     Some(match info.tls.mode {
-        SslMode::VerifyFull => Finding::note(format!("{connection} is encrypted, and the server is verified")),
-        SslMode::VerifyCa => {
-            Finding::warning(format!("{connection} is encrypted, but the server's name is not verified"), verify)
+        SslMode::VerifyFull => {
+            Finding::note(format!("{connection} is set to require encryption, and to verify the server"))
         }
-        SslMode::Require => {
-            Finding::warning(format!("{connection} is encrypted, but the server is not verified"), with_roots)
-        }
+        SslMode::VerifyCa => Finding::warning(
+            format!("{connection} is set to require encryption, but the server's name is not verified"),
+            verify,
+        ),
+        SslMode::Require => Finding::warning(
+            format!("{connection} is set to require encryption, but the server is not verified"),
+            with_roots,
+        ),
         SslMode::Disable | SslMode::Allow | SslMode::Prefer => {
             Finding::warning(format!("{connection} may cross the network unencrypted"), with_roots)
         }

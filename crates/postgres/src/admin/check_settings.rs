@@ -81,9 +81,10 @@ impl Facts {
     /// Returns instructions for changing the setting `name` to `value` at this provider. Set `restart` if the
     /// change needs a restart of the server.
     pub(crate) fn how_to_set(&self, name: &str, value: &str, restart: bool) -> String {
-        let then = if restart { ", then restart the server" } else { "; select pg_reload_conf()" };
+        // `psql -c` runs several statements in one transaction, which `alter system` refuses.
+        let then = if restart { "restart the server" } else { "run: select pg_reload_conf();" };
         match self.provider() {
-            Provider::SelfHosted => format!("alter system set {name} = {value}{then}"),
+            Provider::SelfHosted => format!("alter system set {name} = {value}; -- then {then}"),
             Provider::Rds => format!("set {name} = {value} in the DB parameter group, then reboot the instance"),
             Provider::Azure => format!("set the server parameter {name} = {value}, then restart the server"),
             Provider::Google => format!("set the database flag {name} = {value}, then restart the instance"),

@@ -119,7 +119,7 @@ async fn replica_triggers(client: &Client) -> Result<Vec<Finding>> {
         let (what, fix): (String, String) = (row.try_get(0)?, row.try_get(1)?);
         Ok(Finding::warning(
             format!("{what} acts on the rows that driftless writes: it may change them, or refuse them"),
-            format!("{fix}; then it acts only on rows that other sessions write"),
+            format!("{fix}; -- then it acts only on rows that other sessions write"),
         ))
     };
     rows.iter().map(|row| finding(row).map_err(failed)).collect()

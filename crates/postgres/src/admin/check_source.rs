@@ -113,7 +113,7 @@ pub(crate) async fn tables(client: &Client, options: &Options) -> Result<Vec<Fin
     findings.extend(rights.iter().filter(|r| r.hides_rows).map(|r| {
         Finding::error(
             format!("table {}: row level security hides rows from the role", r.table),
-            "alter role <role> bypassrls, or read as the table's owner",
+            "alter role <role> bypassrls; -- or read as the table's owner",
         )
     }));
     if options.layout == Layout::Raw {
@@ -196,7 +196,7 @@ async fn check_publication(
     let (create, standby): (bool, bool) = (row.try_get(0).map_err(failed)?, row.try_get(1).map_err(failed)?);
     if standby {
         let what = format!("{outdated}, and this server is a standby: only `clone` can read from it");
-        return Ok(Finding::error(what, format!("point `src` at the primary, or run this on the primary: {by_hand}")));
+        return Ok(Finding::error(what, format!("{by_hand}; -- run it on the primary, or point `src` at the primary")));
     }
     let foreign = rights.iter().find(|r| !r.owned);
     let lacking = |table: &&TableName| !state.as_ref().is_some_and(|state| state.streams_all_changes(table));
