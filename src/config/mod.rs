@@ -9,6 +9,8 @@ mod backup;
 mod objects;
 mod pipeline;
 mod rules;
+#[cfg(all(test, feature = "default"))]
+mod schema_tests;
 mod sharing;
 mod side;
 mod standby;
@@ -209,16 +211,23 @@ pub fn parse(file: &str, text: &str, environment: &dyn Environment) -> Result<Co
 /// Like [`parse`], with the backends of `registry`.
 pub fn parse_with(registry: &Registry, file: &str, text: &str, environment: &dyn Environment) -> Result<Config> {
     let timing = timing::read(environment)?;
-    read(registry, Context { file, is_generated: false, environment, notes: RefCell::default(), timing }, text)
+    read(registry, &Context { is_generated: false, environment, ..generated(file, timing) }, text)
 }
 
 /// Checks a configuration that driftless has generated. `what` names it in errors.
 pub(crate) fn check_generated(what: &str, text: &str) -> Result<()> {
-    read(&Registry::default(), generated(what, Timing::default()), text).map(drop)
+    read(&Registry::default(), &generated(what, Timing::default()), text).map(drop)
 }
 
 fn generated(file: &str, timing: Timing) -> Context<'_> {
-    Context { file, is_generated: true, environment: &Process, notes: RefCell::default(), timing }
+    Context {
+        file,
+        is_generated: true,
+        environment: &Process,
+        notes: RefCell::default(),
+        requests: RefCell::default(),
+        timing,
+    }
 }
 
 /// Returns the configuration of a command that has no file.
@@ -243,10 +252,10 @@ pub(crate) fn aimed(pipeline: AnyPipeline, to: Option<&str>, timing: Timing) -> 
     Ok(aimed)
 }
 
-fn read(registry: &Registry, context: Context<'_>, text: &str) -> Result<Config> {
-    let Context { file, timing, .. } = context;
+fn read(registry: &Registry, context: &Context<'_>, text: &str) -> Result<Config> {
+    let Context { file, timing, .. } = *context;
     let tree = tree::parse(file, text)?;
-    let top = Section::new(&context, "", &tree)?;
+    let top = Section::new(context, "", &tree)?;
     let mut collector = Collector { registry: registry.clone(), ..Collector::default() };
     collector.read(&top)?;
     match top.own("pipelines") {
@@ -268,7 +277,7 @@ fn read(registry: &Registry, context: Context<'_>, text: &str) -> Result<Config>
         state_dir: collector.state_dir.unwrap_or(usual.state_dir),
         is_listen_chosen: collector.listen.is_some(),
         listen: collector.listen.unwrap_or(usual.listen),
-        notes: context.notes.into_inner(),
+        notes: context.notes.take(),
         standby,
         timing,
         ..usual
@@ -347,7 +356,7 @@ fn merge_key<T: PartialEq>(section: &Section<'_>, key: &str, merged: &mut Option
 }
 
 fn listen(section: &Section<'_>) -> Result<Option<Option<SocketAddr>>> {
-    if let Some(tree::Node { value: Value::Bool(false), .. }) = section.node("listen") {
+    if section.is("listen", false) {
         return Ok(Some(None));
     }
     let Some(text) = section.text("listen")? else { return Ok(None) };

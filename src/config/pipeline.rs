@@ -413,11 +413,10 @@ fn journal(section: &Section<'_>, mut journal: Journal) -> Result<Journal> {
 
 /// Reads a duration, or `never`.
 fn interval(section: &Section<'_>, key: &'static str, usual: Option<Duration>) -> Result<Option<Duration>> {
-    Ok(match section.node(key) {
-        Some(node) if node.is_text("never") || node.is_zero() => None,
-        None => usual,
-        Some(_) => section.duration(key)?.filter(|every| !every.is_zero()),
-    })
+    if section.is(key, "never") || section.is(key, 0) {
+        return Ok(None);
+    }
+    Ok(section.duration(key)?.or(usual).filter(|every| !every.is_zero()))
 }
 
 fn brake(section: &Section<'_>, usual: Option<Threshold>) -> Result<Option<Threshold>> {
@@ -449,7 +448,7 @@ fn one_lane(src: &dyn Settings, journal: &Journal) -> Option<&'static str> {
 }
 
 fn lanes(section: &Section<'_>) -> Result<Lanes> {
-    if section.node("lanes").is_some_and(|node| node.is_text("auto")) {
+    if section.is("lanes", "auto") {
         return Ok(Lanes::Auto);
     }
     // LIMIT: each lane is a connection and a thread. More than 64 would mostly wait for locks in the sink.

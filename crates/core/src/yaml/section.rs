@@ -27,6 +27,36 @@ pub struct Context<'a> {
     pub notes: RefCell<Vec<String>>,
     /// The timing of the process, which becomes part of the settings of each side.
     pub timing: Timing,
+    /// Each request for a key so far: the name of its section, the key, and the expected value. The JSON Schema of the
+    /// configuration is made from these.
+    pub requests: RefCell<Vec<(String, &'static str, Expected)>>,
+}
+
+/// What a reader expects as the value of a key. A text may always hold `${…}`.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Expected {
+    /// Anything, unless another request for the key says more.
+    Any,
+    /// Exactly this.
+    Literal(serde_json::Value),
+    /// A text.
+    Text,
+    /// `true` or `false`.
+    Boolean,
+    /// A whole number.
+    Integer,
+    /// Any number.
+    Number,
+    /// A number of bytes, or a text with a unit.
+    Size,
+    /// One of these words, in upper or lower case.
+    Choice(Vec<String>),
+    /// A text, or a list of texts.
+    Texts,
+    /// A section.
+    Section,
+    /// A section, or a list of sections.
+    Sections,
 }
 
 impl Context<'_> {
@@ -48,6 +78,7 @@ impl Context<'_> {
 pub struct Section<'a> {
     /// The file that is being read.
     pub context: &'a Context<'a>,
+    name: String,
     /// The words that locate this section in error messages, such as `` in `src` ``. Empty for the top level.
     location: String,
     /// The line on which the section begins.
@@ -84,7 +115,15 @@ impl<'a> Section<'a> {
                 return Err(context.error(node.line, what));
             }
         };
-        Ok(Self { context, location, line: node.line, entries, requested: RefCell::default(), defaults: None })
+        Ok(Self {
+            context,
+            name: name.to_owned(),
+            location,
+            line: node.line,
+            entries,
+            requested: RefCell::default(),
+            defaults: None,
+        })
     }
 
     /// Returns this section with `defaults` as the fallback for missing keys.
@@ -101,9 +140,21 @@ impl<'a> Section<'a> {
     /// Returns the node of a key in this section itself, and marks the key as known. Ignores the defaults.
     pub fn own(&self, key: &'static str) -> Option<&'a Node> {
         self.requested.borrow_mut().push(key);
+        self.record(key, Expected::Any);
         let entry = self.entries.iter().find(|entry| entry.key.name == key)?;
         entry.used.set(true);
         (!matches!(entry.node.value, Value::Null)).then_some(entry.node)
+    }
+
+    fn record(&self, key: &'static str, expected: Expected) {
+        self.context.requests.borrow_mut().push((self.name.clone(), key, expected));
+    }
+
+    /// Returns whether a key has exactly this value, such as `auto` in place of a number.
+    pub fn is(&self, key: &'static str, value: impl Into<serde_json::Value>) -> bool {
+        let value = value.into();
+        self.record(key, Expected::Literal(value.clone()));
+        self.node(key).is_some_and(|node| node.value.json() == value)
     }
 
     /// Returns whether the section has a key. Does not mark the key as known.
@@ -136,20 +187,23 @@ impl<'a> Section<'a> {
         expand::expand(text, self.context.environment).map_err(|why| self.wrong(key, why))
     }
 
-    /// Reads the value of `key` as text, and passes it to `parse`, which returns `None` if it is invalid. `is_allowed`
+    /// Reads the value of `key` as text, and passes it to `parse`, which returns `None` if it is invalid. `kind`
     /// says which other YAML types, such as numbers, to convert to text. Any remaining type is an error. `expected`
     /// describes a valid value, for errors.
     fn parsed<T>(
         &self,
         key: &'static str,
         expected: &str,
-        is_allowed: fn(&Value) -> bool,
+        kind: Expected,
         parse: impl FnOnce(&str) -> Option<T>,
     ) -> Result<Option<T>> {
+        self.record(key, kind.clone());
         let Some(node) = self.node(key) else { return Ok(None) };
-        let text = match &node.value {
-            Value::Text(text) => self.expand(key, text)?,
-            value if is_allowed(value) => write::written(value),
+        let text = match (&node.value, kind) {
+            (Value::Text(text), _) => self.expand(key, text)?,
+            (Value::Bool(_), Expected::Boolean)
+            | (Value::Int(_), Expected::Integer | Expected::Number | Expected::Size)
+            | (Value::Float(_), Expected::Number) => write::written(&node.value),
             _ => return Err(self.mistyped(key, expected, node)),
         };
         parse(&text).map(Some).ok_or_else(|| self.wrong(key, format!("must be {expected}")))
@@ -157,7 +211,7 @@ impl<'a> Section<'a> {
 
     /// Reads a text, and replaces each `${…}` in it.
     pub fn text(&self, key: &'static str) -> Result<Option<String>> {
-        self.parsed(key, TEXT, |_| false, |text| Some(text.to_owned()))
+        self.parsed(key, TEXT, Expected::Text, |text| Some(text.to_owned()))
     }
 
     /// Reads a secret: a text that must never be printed, such as a password.
@@ -207,7 +261,7 @@ impl<'a> Section<'a> {
 
     /// Reads `true` or `false`. Also accepts `yes`, `no`, `on` and `off`, as YAML 1.1 does.
     pub fn boolean(&self, key: &'static str) -> Result<Option<bool>> {
-        self.parsed(key, "true or false", |value| matches!(value, Value::Bool(_)), |text| text.parse().ok())
+        self.parsed(key, "true or false", Expected::Boolean, |text| text.parse().ok())
     }
 
     /// Reads a whole number from `least` to `most`.
@@ -217,20 +271,20 @@ impl<'a> Section<'a> {
             _ => format!("a whole number from {least} to {most}"),
         };
         let parse = |text: &str| text.trim().parse::<i64>().ok().filter(|value| (least..=most).contains(value));
-        self.parsed(key, &expected, |value| matches!(value, Value::Int(_)), parse)
+        self.parsed(key, &expected, Expected::Integer, parse)
     }
 
     /// Reads a rate per second from `least` to `most`. Returns the interval, which is `1 / rate`.
     pub fn rate(&self, key: &'static str, least: f64, most: f64) -> Result<Option<Duration>> {
         let expected = format!("a number from {least} to {most}");
         let parse = |text: &str| text.trim().parse::<f64>().ok().filter(|value| (least..=most).contains(value));
-        let rate = self.parsed(key, &expected, |value| matches!(value, Value::Int(_) | Value::Float(_)), parse)?;
+        let rate = self.parsed(key, &expected, Expected::Number, parse)?;
         Ok(rate.map(|rate| Duration::from_secs_f64(1.0 / rate)))
     }
 
     /// Reads a size in bytes, which must be at least `least`.
     pub fn size(&self, key: &'static str, least: u64) -> Result<Option<u64>> {
-        match self.parsed(key, units::SIZE, |value| matches!(value, Value::Int(_)), units::size)? {
+        match self.parsed(key, units::SIZE, Expected::Size, units::size)? {
             Some(size) if size < least => Err(self.wrong(key, format!("must be at least {}MiB", least >> 20))),
             size => Ok(size),
         }
@@ -238,7 +292,7 @@ impl<'a> Section<'a> {
 
     /// Reads a duration, such as `10s`.
     pub fn duration(&self, key: &'static str) -> Result<Option<Duration>> {
-        self.parsed(key, units::DURATION, |_| false, units::duration)
+        self.parsed(key, units::DURATION, Expected::Text, units::duration)
     }
 
     /// Reads `retention_period`.
@@ -249,16 +303,20 @@ impl<'a> Section<'a> {
                 "`audit_retention_period` has no effect, here or in an auth server; use `retention_period`",
             );
         }
+        if self.is("retention_period", 0) {
+            return Ok(Retention::parse("0"));
+        }
         self.parsed(
             "retention_period",
             "a duration such as 8760h or 7y, or `forever`",
-            |value| matches!(value, Value::Int(0)),
+            Expected::Text,
             Retention::parse,
         )
     }
 
     /// Reads one of the words in `words`, in upper or lower case. Returns the value that `words` gives for the word.
     pub fn choice<T: Copy>(&self, key: &'static str, words: &[(&str, T)]) -> Result<Option<T>> {
+        self.record(key, Expected::Choice(words.iter().map(|(word, _)| (*word).to_owned()).collect()));
         let expected = || format!("one of {}", words.iter().map(|(word, _)| *word).collect::<Vec<_>>().join(", "));
         let given = match self.node(key) {
             None => return Ok(None),
@@ -273,6 +331,7 @@ impl<'a> Section<'a> {
 
     /// Reads a list of texts. A single text counts as a list of one.
     pub fn texts(&self, key: &'static str) -> Result<Option<Vec<String>>> {
+        self.record(key, Expected::Texts);
         const EXPECTED: &str = "a list of texts";
         let nodes = match self.node(key) {
             None => return Ok(None),
@@ -294,6 +353,7 @@ impl<'a> Section<'a> {
 
     /// Reads a text, a whole number or a boolean. Replaces each `${…}` in a text.
     pub fn scalar(&self, key: &'static str) -> Result<Option<Scalar>> {
+        [Expected::Text, Expected::Boolean, Expected::Integer].into_iter().for_each(|one| self.record(key, one));
         match self.node(key) {
             None => Ok(None),
             Some(Node { value: Value::Text(text), .. }) => self.expand(key, text).map(Scalar::Text).map(Some),
@@ -319,6 +379,7 @@ impl<'a> Section<'a> {
 
     /// Reads a list of sections. A single section counts as a list of one.
     pub fn sections(&self, key: &'static str) -> Result<Option<Vec<Section<'a>>>> {
+        self.record(key, Expected::Sections);
         let nodes = match self.node(key) {
             None => return Ok(None),
             Some(node @ Node { value: Value::Map(_), .. }) => std::slice::from_ref(node),
@@ -330,6 +391,7 @@ impl<'a> Section<'a> {
 
     /// Reads a section inside this one.
     pub fn section(&self, key: &'static str) -> Result<Option<Section<'a>>> {
+        self.record(key, Expected::Section);
         self.node(key).map(|node| Section::new(self.context, key, node)).transpose()
     }
 

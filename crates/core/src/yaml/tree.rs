@@ -88,11 +88,6 @@ impl Node {
     pub fn is_text(&self, text: &str) -> bool {
         matches!(&self.value, Value::Text(value) if value == text)
     }
-
-    /// Whether the value is the number 0.
-    pub fn is_zero(&self) -> bool {
-        matches!(self.value, Value::Int(0))
-    }
 }
 
 /// Parses one YAML document. `file` is the name of the file, for errors.
