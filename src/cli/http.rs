@@ -8,7 +8,7 @@
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::extract::{self, Request};
 use axum::http::uri::Authority;
@@ -20,19 +20,27 @@ use driftless_core::error::{Error, Fault, Result};
 use driftless_core::timing::wall_clock;
 use driftless_core::yaml::write::printable;
 use driftless_engine::status::StatusHandle;
+use driftless_journal::relay::blocking;
 use metrics_exporter_prometheus::PrometheusHandle;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::telemetry;
-use crate::cli::history::History;
+use crate::cli::page::history::History;
 use crate::cli::page::{PipelineInfo, page};
+use crate::config::Config;
+use crate::ops::overview::{Overview, RecentChanges};
 use crate::ops::serve::serve;
 use crate::ops::view::{State, View, Views, unready};
 
 /// How often the server records each pipeline's status in its history.
 const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
+/// LIMIT: for how long after a request for the page the server follows the journals. That reads every change again.
+const AUDIENCE: Duration = Duration::from_secs(120);
+/// The page may load nothing but itself.
+const POLICY: &str =
+    "default-src 'none'; connect-src 'self'; img-src data:; script-src 'unsafe-inline'; style-src 'unsafe-inline'";
 
 /// The data that the server shows.
 pub(crate) struct Dashboard {
@@ -44,17 +52,23 @@ pub(crate) struct Dashboard {
     pub metrics: PrometheusHandle,
     /// What each pipeline did in the last hours.
     histories: Mutex<Vec<History>>,
+    config: Config,
+    overviews: Mutex<Vec<Overview>>,
+    /// When the page was last requested.
+    viewed: Mutex<Option<Instant>>,
 }
 
 impl Dashboard {
     /// Creates the dashboard, with an empty history for each pipeline.
     pub(crate) fn new(
+        config: &Config,
         pipelines: Vec<(StatusHandle, Duration)>,
         sides: Vec<[String; 2]>,
         metrics: PrometheusHandle,
     ) -> Self {
         let histories = Mutex::new(pipelines.iter().map(|_| History::default()).collect());
-        Self { pipelines, sides, metrics, histories }
+        let overviews = Mutex::new(config.sources().map(|one| Overview::read(config, one)).collect());
+        Self { pipelines, sides, metrics, histories, config: config.clone(), overviews, viewed: Mutex::default() }
     }
 
     /// Returns the reasons why the process is not ready: one line for each pipeline that is not ready.
@@ -68,11 +82,13 @@ impl Dashboard {
 
     /// Returns the page at `/`, for a person with a browser.
     fn page(&self) -> String {
-        let histories = self.histories();
+        *self.viewed.lock() = Some(Instant::now());
+        let (histories, overviews) = (self.histories.lock(), self.overviews.lock());
         let parts = self.pipelines.iter().zip(&self.sides).zip(histories.iter());
         let shown = parts.map(|(((shared, budget), sides), history)| {
             let status = shared.get();
-            PipelineInfo { unready: unready(&status, *budget), status, sides, history }
+            let overview = overviews.iter().find(|one| one.pipeline.name == status.name);
+            PipelineInfo { budget: *budget, overview, status, sides, history }
         });
         page(&shown.collect::<Vec<_>>(), wall_clock())
     }
@@ -81,15 +97,33 @@ impl Dashboard {
     async fn record_history(&self) {
         loop {
             let now = wall_clock();
-            for ((shared, _), history) in self.pipelines.iter().zip(self.histories().iter_mut()) {
+            for ((shared, _), history) in self.pipelines.iter().zip(self.histories.lock().iter_mut()) {
                 history.note(shared.get(), now);
             }
             tokio::time::sleep(HISTORY_INTERVAL).await;
         }
     }
 
-    fn histories(&self) -> MutexGuard<'_, Vec<History>> {
-        self.histories.lock()
+    /// Keeps the overviews current, on a thread where a slow disk delays no request.
+    async fn read_overviews(self: &Arc<Self>) -> Result<()> {
+        let mut journals: Vec<Option<RecentChanges>> = self.config.sources().map(|_| None).collect();
+        loop {
+            let own = Arc::clone(self);
+            journals = blocking("read the local state", move || {
+                let (config, is_viewed) = (&own.config, own.viewed.lock().is_some_and(|at| at.elapsed() < AUDIENCE));
+                let read = |(pipeline, known): (_, Option<RecentChanges>)| {
+                    let open = || known.or_else(|| RecentChanges::open(config, &pipeline, wall_clock()));
+                    let mut journal = is_viewed.then(open).flatten();
+                    let changes = journal.as_mut().and_then(|journal| journal.read().ok());
+                    (journal.filter(|_| changes.is_some()), Overview { changes, ..Overview::read(config, pipeline) })
+                };
+                let (journals, overviews) = config.sources().zip(journals).map(read).unzip();
+                *own.overviews.lock() = overviews;
+                Ok(journals)
+            })
+            .await?;
+            tokio::time::sleep(HISTORY_INTERVAL).await;
+        }
     }
 
     fn metrics(&self) -> String {
@@ -162,6 +196,7 @@ impl Server {
         tokio::select! {
             () = serving => {}
             () = dashboard.record_history() => {}
+            _ = dashboard.read_overviews() => {}
         }
     }
 }
@@ -185,7 +220,7 @@ fn router(dashboard: Arc<Dashboard>) -> Router {
         response
     };
     Router::new()
-        .route("/", get(|data: Data| async move { Html(data.page()) }))
+        .route("/", get(|data: Data| async move { ([(header::CONTENT_SECURITY_POLICY, POLICY)], Html(data.page())) }))
         .route("/livez", get("ok\n"))
         .route("/readyz", get(ready))
         .route("/metrics", get(metrics))
@@ -226,7 +261,7 @@ mod tests {
         });
         let metrics = telemetry::start_metrics().unwrap();
         let sides = vec![["sqlite /a".to_owned(), "sqlite /b".to_owned()]];
-        Arc::new(Dashboard::new(vec![(shared, Duration::from_secs(5))], sides, metrics))
+        Arc::new(Dashboard::new(&Config::new([]), vec![(shared, Duration::from_secs(5))], sides, metrics))
     }
 
     fn get(address: SocketAddr, request: &str) -> String {

@@ -10,11 +10,9 @@ mod backup;
 mod demo;
 mod exit;
 mod failover;
-mod history;
 mod http;
 mod init;
 mod journal;
-
 mod manual;
 mod page;
 mod past;

@@ -236,7 +236,7 @@ fn wrapped(text: &str) -> String {
 }
 
 /// Says how current the backup of a running pipeline is.
-pub(super) fn backup_sentence(BackupStatus { complete, error, has_replica }: &BackupStatus) -> String {
+fn backup_sentence(BackupStatus { complete, error, has_replica }: &BackupStatus) -> String {
     // Without a replica, the error is among the reasons.
     let error = error.iter().filter(|_| *has_replica).flat_map(|error| ["; ", error]).collect::<String>();
     format!("the backup {}{error}", reach(*complete))

@@ -24,7 +24,7 @@ pub(super) async fn run(replicator: &Replicator, options: &Follow, printer: Prin
     let shown: Vec<StatusHandle> = work.statuses().iter().map(|(shared, _)| shared.clone()).collect();
     let metrics = telemetry::start_metrics()?;
     tokio::spawn(telemetry::upkeep(metrics.clone()));
-    let dashboard = Arc::new(Dashboard::new(work.statuses(), work.sides(), metrics));
+    let dashboard = Arc::new(Dashboard::new(config, work.statuses(), work.sides(), metrics));
     // Keep the status server until this function ends: after a stop signal, the last writes may take long.
     let over = CancellationToken::new();
     let _serving = over.clone().drop_guard();

@@ -9,7 +9,8 @@ mod backup;
 mod objects;
 mod pipeline;
 mod rules;
-#[cfg(all(test, feature = "default"))]
+#[cfg(test)]
+#[cfg(feature = "default")]
 mod schema_tests;
 mod sharing;
 mod side;

@@ -346,6 +346,12 @@ impl<D: Destination> Pipeline<D> {
         self.src.is_audit()
     }
 
+    /// Whether the cluster is meant to fail over to the destination. Of a topic's partitions, the first stands for all.
+    pub(crate) fn is_standby(&self) -> bool {
+        let has_replica = self.dst.settings().is_some_and(|dst| dst.layout() == Layout::Cluster && !dst.is_topic());
+        has_replica && self.rules.profile.is_none() && self.src.slice().is_none_or(|slice| slice.index == 0)
+    }
+
     /// Whether the pipeline reads its source through a journal.
     pub fn is_journaled(&self) -> bool {
         match self.journal.enabled {

@@ -93,7 +93,7 @@ impl Requests {
 
     fn schema(&self) -> Value {
         let registry = Registry::default();
-        let with_aliases = |name| [&[name], registry.find(name).map_or(&[], |one| one.aliases)].concat();
+        let with_aliases = |name| [&[name][..], registry.find(name).map_or(&[][..], |one| one.aliases)].concat();
         let types: Vec<_> = registry.names().into_iter().chain(["objects"]).map(with_aliases).collect();
         let case = |names: &Vec<&str>| {
             json!({"if": {"required": ["type"], "properties": {"type": {"enum": names}}},

@@ -6,8 +6,6 @@ mod clock;
 pub(crate) mod control;
 pub(crate) mod copy;
 pub(crate) mod cost;
-#[cfg(feature = "sqlite")]
-pub(crate) mod demo;
 pub(crate) mod direction;
 #[cfg(feature = "sqlite")]
 pub(crate) mod drill;
@@ -26,6 +24,7 @@ mod mismatch;
 pub(crate) mod objects;
 mod opposite;
 pub(crate) mod outcome;
+pub(crate) mod overview;
 pub(crate) mod owner;
 mod pair;
 mod past;

@@ -124,7 +124,7 @@ fn named(id: Uuid) -> Owner {
 }
 
 /// Returns the name of this host. In Kubernetes, that is the name of the pod.
-pub(super) fn host() -> String {
+pub(crate) fn host() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 

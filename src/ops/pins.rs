@@ -20,6 +20,8 @@ use crate::ops::route::Route;
 
 /// The file with the authorities' pins, as JSON. Pins are public.
 pub(super) const PINS: &str = "pins";
+/// The same as the replica has them now, if `run` watches it.
+pub(super) const CURRENT: &str = "authorities";
 /// The file with the time of the last drill that passed, in microseconds.
 pub(super) const DRILLED: &str = "drilled";
 
@@ -33,7 +35,9 @@ pub(super) fn save(local: &Local, contents: &Contents) {
 
 /// Call this when the replica may become another cluster on purpose.
 pub(super) fn forget(local: &Local) {
-    drop(std::fs::remove_file(local.file(PINS)));
+    for file in [PINS, CURRENT, DRILLED, super::watch::VERIFIED] {
+        drop(std::fs::remove_file(local.file(file)));
+    }
 }
 
 /// Saves the pins of the replica in `store`, unless some are known or it holds no cluster yet.
@@ -48,9 +52,7 @@ pub(super) async fn note(local: &Local, store: &dyn Store, bodies: &dyn Bodies) 
 
 /// Notes the pins of a cluster as soon as its replica is complete, and keeps the metric of its drills up to date.
 pub(super) fn watch(route: &Route, status: StatusHandle) -> impl Future<Output = Infallible> + use<> {
-    let is_first = route.pipeline.src.slice().is_none_or(|slice| slice.index == 0);
-    let can_be_drilled =
-        route.is_cluster() && is_first && route.sink.control.is_some() && route.pipeline.rules.profile.is_none();
+    let can_be_drilled = route.pipeline.is_standby() && route.sink.control.is_some();
     let (local, store, codec, periods) =
         (route.local.clone(), Arc::clone(&route.whole_sink), Arc::clone(&route.codecs[1]), route.timing.periods);
     let name = Slice::pipeline(&route.pipeline.name).to_owned();

@@ -83,6 +83,9 @@ pub(crate) async fn verify(config: &Config, pipeline: &Pipeline, repair: bool, s
     let at = time(sides.clock.wall());
     let found = format!("a comparison at {at} found that the replica differs from the source (rows: {count})");
     route.local.save_differences(&route.sides(), (count > 0).then_some(&found));
+    if verified.equal && route.refuse_other_sides().is_ok() {
+        route.local.write(super::watch::VERIFIED, &sides.clock.wall().to_string());
+    }
     Ok(verified)
 }
 

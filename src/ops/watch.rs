@@ -12,16 +12,16 @@ use driftless_core::model::{Micros, time};
 use driftless_core::telemetry::names;
 use driftless_core::timing::wall_clock;
 use driftless_engine::status::StatusHandle;
-use driftless_teleport::cluster::read_vitals;
+use driftless_teleport::cluster::{read_authorities, read_vitals};
 use driftless_teleport::vital::Vitals;
 use metrics::gauge;
 
 use crate::config::Config;
 use crate::ops::route::Route;
-use crate::ops::{status, verify};
+use crate::ops::{pins, status, verify};
 
 /// The file with the time of the last comparison that found no difference, in microseconds.
-const VERIFIED: &str = "verified";
+pub(super) const VERIFIED: &str = "verified";
 /// The file with the last difference that `run` has found. It stays until an operator runs `verify`.
 pub(super) const FOUND: &str = "found";
 
@@ -53,7 +53,6 @@ pub(super) async fn watch(config: &Config, route: &Route, status: &StatusHandle)
         };
         let found = match compared.await {
             Ok(verified) if verified.equal => {
-                route.local.write(VERIFIED, &wall_clock().to_string());
                 (due, pause) = (Instant::now() + every, route.timing.periods.guard);
                 continue;
             }
@@ -89,6 +88,14 @@ enum Suspicion {
 /// Reads the replica's authorities. Asks the source only if they are not the `known` ones.
 async fn look(route: &Route, known: &mut Option<Vitals>) -> Result<Suspicion> {
     let replica = status::in_time(route, read_vitals(&*route.sink.store, &*route.codecs[1])).await?;
+    // A partition of a topic sees only its own share of the authorities.
+    let may_differ = known.as_ref() != Some(&replica) || route.source.topic.is_some();
+    if route.pipeline.is_standby()
+        && may_differ
+        && let Ok(cluster) = status::in_time(route, read_authorities(&*route.whole_sink, &*route.codecs[1])).await
+    {
+        route.local.write(pins::CURRENT, &serde_json::json!(cluster).to_string());
+    }
     let before = known.replace(replica.clone());
     if before.as_ref() == Some(&replica) {
         return Ok(Suspicion::None);

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use driftless_testkit::program::{Finished, Site};
+use driftless_testkit::teleport::SqliteDb;
 use driftless_testkit::until::PATIENCE;
 
 /// A password that must not appear in any output.
@@ -498,4 +499,14 @@ fn the_configuration_may_be_named_anywhere_and_the_output_is_short() {
     assert!(!site.run("check -v", &[]).stdout.contains("is encrypted"));
     site.configure(&format!("src: {src}\ndst: {}", dst.replace("conn_", "con_")));
     assert_says(&site.run("check", &[]), 2, &["unknown key `con_string` in `dst`; did you mean `conn_string`?"]);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn the_demo_brings_its_cluster_back() {
+    let site = Site::new("demo", "");
+    let story = ["kill -9", "demo: equal", "deleted  role/dev", "the brake holds", "promote --at", "byte for byte"];
+    crate::promote::assert_says(&site.run_alone("demo", &["--keep", "a b"]), 0, &story);
+    let replica = crate::prove::sides::Side::sqlite(&site.folder().join("a b/region-b"), None);
+    assert_eq!(["/roles/", "/web/users/", "/authorities/"].map(|prefix| replica.keys(prefix).len()), [3, 200, 2]);
 }

@@ -10,14 +10,14 @@ use driftless_engine::status::{Phase, Status};
 use crate::cli::progress::left;
 use crate::ops::view::{has_been_consistent, is_source_silent};
 
-/// LIMIT: number of samples to keep: six hours.
-const SAMPLES: usize = 720;
-/// Time that a sample covers, in microseconds.
-const PERIOD: Micros = 30_000_000;
+/// LIMIT: number of samples to keep. A sample covers one second at first. Whenever there are that many, each covers
+/// twice as much, until they span six hours.
+const SAMPLES: usize = 360;
+const MAX_DOUBLINGS: u8 = 6;
 /// LIMIT: number of events to keep.
-const EVENTS: usize = 20;
+const EVENTS: usize = 8;
 
-/// One point of the page's charts. It covers half a minute.
+/// One point of the page's charts.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Sample {
     /// The maximum of [`risk`] in this period, in seconds; NaN if unknown.
@@ -39,6 +39,7 @@ pub(crate) struct Event {
 #[derive(Debug, Default)]
 pub(crate) struct History {
     samples: VecDeque<Sample>,
+    doublings: u8,
     events: VecDeque<Event>,
     last: Status,
     /// When the pipeline entered its current state, and how many ranges of the copy were finished at that time.
@@ -74,11 +75,15 @@ impl History {
             *changes = status.changes;
         }
         // The clock may be set back.
-        if (now - *begun).abs() >= PERIOD {
+        if (now - *begun).abs() >= 1_000_000 << self.doublings {
             let seconds = (now - *begun).abs() as f64 / 1e6;
             let rate = status.changes.saturating_sub(*changes) as f64 / seconds;
             self.samples.push_back(Sample { risk: *most, rate });
-            if self.samples.len() > SAMPLES {
+            if self.samples.len() == SAMPLES && self.doublings < MAX_DOUBLINGS {
+                let merged = |[a, b]: &[Sample; 2]| Sample { risk: a.risk.max(b.risk), rate: a.rate.midpoint(b.rate) };
+                self.samples = self.samples.make_contiguous().as_chunks().0.iter().map(merged).collect();
+                self.doublings += 1;
+            } else if self.samples.len() > SAMPLES {
                 self.samples.pop_front();
             }
             self.open_sample = (now, status.changes, f64::NAN);
@@ -86,9 +91,14 @@ impl History {
         self.last = status;
     }
 
-    /// Returns the samples, the oldest first.
-    pub(crate) fn samples(&self) -> impl ExactSizeIterator<Item = &Sample> + Clone {
-        self.samples.iter()
+    /// Returns a field of the samples, the oldest first.
+    pub(crate) fn samples(&self, field: fn(&Sample) -> f64) -> Vec<f64> {
+        self.samples.iter().map(field).collect()
+    }
+
+    /// Returns the seconds that a sample covers.
+    pub(crate) fn period(&self) -> f64 {
+        f64::from(1 << self.doublings)
     }
 
     /// Returns the events, the newest first.
@@ -144,14 +154,15 @@ mod tests {
     #[test]
     fn samples_hold_the_greatest_risk_and_the_mean_rate() {
         let mut history = History::default();
-        for second in 1..=31 {
+        for second in 1..=721 {
             let late = if second == 9 { 7 } else { 1 };
             let complete = Some((second - late) * 1_000_000);
             let changes = second as u64 * 10;
             let status = Status { phase: Phase::Following, consistent: true, changes, complete, ..Status::default() };
             history.note(status, second * 1_000_000);
         }
-        assert_eq!(history.samples().collect::<Vec<_>>(), [&Sample { risk: 7.0, rate: 10.0 }]);
+        assert_eq!((history.period(), history.samples(|one| one.rate)), (4.0, vec![10.0; 180]));
+        assert_eq!(history.samples(|one| one.risk)[..3], [1.0, 7.0, 1.0]);
     }
 
     #[test]
