@@ -1,6 +1,7 @@
 apiVersion: v2
 name: driftless
-description: A live replica of a Teleport cluster's backend, or of DynamoDB tables, etcd keys or PostgreSQL tables
+description: Disaster recovery for a self-hosted Teleport cluster, with a live replica of its backends
+keywords: [teleport, disaster-recovery, replication, backup]
 type: application
 version: 0.1.0
 appVersion: "0.1.0"

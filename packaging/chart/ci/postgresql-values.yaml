@@ -15,7 +15,7 @@ env:
 image:
   repository: registry.example.com/driftless
   tag: "0.1.0"
-  pullSecrets: [{ name: registry }]
+imagePullSecrets: [{ name: registry }]
 storage: { size: 50Gi, className: fast }
 resources: { requests: { cpu: "1" } }
 nodeSelector: { kubernetes.io/arch: amd64 }

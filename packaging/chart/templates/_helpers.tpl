@@ -1,29 +1,81 @@
+{{- define "driftless.app" -}}
+{{- .Values.nameOverride | default "driftless" | trunc 52 | trimSuffix "-" -}}
+{{- end }}
+
 {{/* The name of all objects. With `controller-revision-hash`, a StatefulSet's name has at most 52 characters. */}}
 {{- define "driftless.name" -}}
-{{- $name := ternary .Release.Name (printf "%s-driftless" .Release.Name) (contains "driftless" .Release.Name) -}}
-{{- $name | trunc 52 | trimSuffix "-" -}}
+{{- $app := include "driftless.app" . -}}
+{{- $name := ternary .Release.Name (printf "%s-%s" .Release.Name $app) (contains $app .Release.Name) -}}
+{{- .Values.fullnameOverride | default $name | trunc 52 | trimSuffix "-" -}}
+{{- end }}
+
+{{- define "driftless.serviceAccount" -}}
+{{- .Values.serviceAccount.name | default (ternary (include "driftless.name" .) "default" .Values.serviceAccount.create) -}}
+{{- end }}
+
+{{- define "driftless.image" -}}
+{{- required "set image.repository to the image that you have built" .Values.image.repository -}}
+:{{ .Values.image.tag | default .Chart.AppVersion }}{{ with .Values.image.digest }}@{{ . }}{{ end }}
 {{- end }}
 
 {{- define "driftless.selector" -}}
-app.kubernetes.io/name: driftless
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/name: {{ include "driftless.app" . | quote }}
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
-{{- define "driftless.labels" -}}
-{{ include "driftless.selector" . }}
-app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
-app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
+{{/* The metadata of an object. Takes the root, and maps that may have its `name`, `namespace`, `labels` and `annotations`. */}}
+{{- define "driftless.metadata" -}}
+{{- $root := first . -}}
+{{- $labels := dict
+  "app.kubernetes.io/version" $root.Chart.AppVersion
+  "app.kubernetes.io/managed-by" $root.Release.Service
+  "helm.sh/chart" (printf "%s-%s" $root.Chart.Name $root.Chart.Version | replace "+" "_") -}}
+{{- $all := dict "labels" (merge $labels (include "driftless.selector" $root | fromYaml)) -}}
+{{- $defaults := dict "name" (include "driftless.name" $root) "namespace" $root.Release.Namespace
+  "labels" $root.Values.commonLabels "annotations" $root.Values.commonAnnotations -}}
+{{- range append (rest .) $defaults -}}
+{{- range $key, $value := pick . "name" "namespace" "labels" "annotations" -}}
+{{- if $value }}{{ $all = merge $all (dict $key (deepCopy $value)) }}{{ end -}}
+{{- end -}}
+{{- end -}}
+{{- toYaml $all -}}
 {{- end }}
 
 {{/*
-The configuration file. All journals together may fill 80 % of the volume. Kubernetes reaches the health checks only if
-driftless listens on all addresses. `state_dir` is a folder in the volume, so that driftless creates it with mode 0700.
+The labels and annotations of a pod. Takes the root, a suffix, and the pod's own annotations. The suffix keeps the pods of
+the drill and the test out of the Service and the disruption budget.
+*/}}
+{{- define "driftless.podMetadata" -}}
+{{- $root := first . -}}
+{{- $labels := include "driftless.selector" $root | fromYaml -}}
+{{- $_ := set $labels "app.kubernetes.io/name" (print (include "driftless.app" $root) (index . 1)) -}}
+labels:
+  {{- merge $labels $root.Values.podLabels $root.Values.commonLabels | toYaml | nindent 2 }}
+annotations:
+  {{- merge (last .) $root.Values.podAnnotations | toYaml | nindent 2 }}
+{{- end }}
+
+{{/* Those of the given fields that are not empty. */}}
+{{- define "driftless.fields" -}}
+{{- range $key, $value := . }}
+{{- if $value }}
+{{ dict $key $value | toYaml }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The default limit of one journal: all journals together may fill 80 % of the volume. */}}
+{{- define "driftless.journalLimit" -}}
+{{- $journals := len (.Values.config.pipelines | default (list "one")) -}}
+{{- div (mul (trimSuffix "Gi" .Values.storage.size) 1024 8) (mul 10 $journals) -}}MiB
+{{- end }}
+
+{{/*
+The configuration file. Kubernetes reaches the health checks only if driftless listens on all addresses. `state_dir` is
+a folder in the volume, so that driftless creates it with mode 0700.
 */}}
 {{- define "driftless.config" -}}
-{{- $journals := len (.Values.config.pipelines | default (list "one")) -}}
-{{- $mebibytes := div (mul (trimSuffix "Gi" .Values.storage.size) 1024 8) (mul 10 $journals) -}}
-{{- $defaults := dict "journal" (dict "max_bytes" (printf "%dMiB" $mebibytes)) -}}
+{{- $defaults := dict "journal" (dict "max_bytes" (include "driftless.journalLimit" .)) -}}
 {{- $required := dict "listen" "0.0.0.0:9464" "state_dir" "/var/lib/driftless/state" -}}
 {{- if .Values.standby -}}
 {{- $_ := set $required "standby" (dict "config" "clone-standby.yaml") -}}
@@ -31,11 +83,13 @@ driftless listens on all addresses. `state_dir` is a folder in the volume, so th
 {{- mustMergeOverwrite $defaults (deepCopy .Values.config) $required | toYaml -}}
 {{- end }}
 
-{{/* The memory limit: `memory`, 32 MiB for driftless itself, and 96 MiB for very large values and open files. */}}
-{{- define "driftless.memory" -}}
+{{/* The memory limit is `memory`, 32 MiB for driftless itself, and 96 MiB for very large values and open files. */}}
+{{- define "driftless.resources" -}}
 {{- $memory := .Values.config.memory | default "256MiB" -}}
 {{- $unit := ternary 1024 1 (hasSuffix "GiB" $memory) -}}
-{{- add (mul (regexFind "^[0-9]+" $memory) $unit) 128 -}}Mi
+{{- $limit := printf "%dMi" (add (mul (regexFind "^[0-9]+" $memory) $unit) 128) -}}
+{{- $defaults := dict "requests" (dict "cpu" "100m" "memory" $limit) "limits" (dict "memory" $limit) -}}
+{{- mustMergeOverwrite $defaults (deepCopy .Values.resources) | toYaml -}}
 {{- end }}
 
 {{/* What all containers have in common. It ends with `volumeMounts`, so that a caller can add some. */}}
@@ -49,11 +103,8 @@ env:
   {{- with .Values.env }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities:
-    drop: [ALL]
+{{- include "driftless.fields" (pick .Values "envFrom" "securityContext") }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 volumeMounts:
   - name: config
@@ -66,33 +117,19 @@ volumeMounts:
     mountPath: /secrets/{{ $name }}
     readOnly: true
   {{- end }}
+  {{- with .Values.extraVolumeMounts }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
 {{- end }}
 
 {{/* What all pods have in common. It ends with `volumes`, so that a caller can add some. */}}
 {{- define "driftless.pod" -}}
-serviceAccountName: {{ .Values.serviceAccount.name | default (include "driftless.name" .) }}
-automountServiceAccountToken: false
-{{- with .Values.image.pullSecrets }}
-imagePullSecrets:
-  {{- toYaml . | nindent 2 }}
-{{- end }}
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 65534
-  runAsGroup: 65534
-  fsGroup: 65534
-  # Otherwise Kubernetes opens the journal to the group at each start.
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile:
-    type: RuntimeDefault
-{{- with .Values.nodeSelector }}
-nodeSelector:
-  {{- toYaml . | nindent 2 }}
-{{- end }}
-{{- with .Values.tolerations }}
-tolerations:
-  {{- toYaml . | nindent 2 }}
-{{- end }}
+serviceAccountName: {{ include "driftless.serviceAccount" . }}
+automountServiceAccountToken: {{ .Values.serviceAccount.automount }}
+terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
+{{- include "driftless.fields" (dict "securityContext" .Values.podSecurityContext) }}
+{{- include "driftless.fields" (pick .Values "imagePullSecrets" "initContainers" "dnsConfig" "hostAliases") }}
+{{- include "driftless.fields" (pick .Values "nodeSelector" "tolerations" "priorityClassName") }}
 volumes:
   - name: config
     secret:
@@ -103,5 +140,8 @@ volumes:
     secret:
       secretName: {{ $name }}
       defaultMode: 0440
+  {{- end }}
+  {{- with .Values.extraVolumes }}
+  {{- toYaml . | nindent 2 }}
   {{- end }}
 {{- end }}

@@ -3,9 +3,7 @@
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  name: {{ $name | trunc 46 | trimSuffix "-" }}-drill
-  labels:
-    {{- include "driftless.labels" . | nindent 4 }}
+  {{- include "driftless.metadata" (list . (dict "name" (printf "%s-drill" ($name | trunc 46 | trimSuffix "-")))) | nindent 2 }}
 spec:
   schedule: {{ .Values.drill.schedule | quote }}
   suspend: {{ .Values.paused }}
@@ -16,10 +14,7 @@ spec:
       activeDeadlineSeconds: 3600
       template:
         metadata:
-          # Not the labels of the other pods: the Service and the disruption budget select those.
-          labels:
-            app.kubernetes.io/name: driftless-drill
-            app.kubernetes.io/instance: {{ .Release.Name }}
+          {{- include "driftless.podMetadata" (list . "-drill" dict) | nindent 10 }}
         spec:
           restartPolicy: Never
           # The pins and the time of the last drill are files in the volume of pod 0, which only its node can mount.
@@ -36,14 +31,18 @@ spec:
               command: [driftless, drill]
               args: {{ toJson .Values.drill.args }}
               {{- include "driftless.container" . | nindent 14 }}
-                - name: tmp
+                {{- $paths := list }}
+                {{- range .Values.extraVolumeMounts }}{{ $paths = append $paths .mountPath }}{{ end }}
+                {{- if not (has "/tmp" $paths) }}
+                - name: drill-tmp
                   mountPath: /tmp
+                {{- end }}
               resources:
                 {{- toYaml .Values.drill.resources | nindent 16 }}
           {{- include "driftless.pod" . | nindent 10 }}
             - name: state
               persistentVolumeClaim:
                 claimName: state-{{ $name }}-0
-            - name: tmp
+            - name: drill-tmp
               emptyDir: {}
 {{- end }}

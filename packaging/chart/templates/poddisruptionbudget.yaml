@@ -1,13 +1,13 @@
+{{- if .Values.podDisruptionBudget.enabled }}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ include "driftless.name" . }}
-  labels:
-    {{- include "driftless.labels" . | nindent 4 }}
+  {{- include "driftless.metadata" (list .) | nindent 2 }}
 spec:
   maxUnavailable: 1
-  # After `promote` no replica is ready. They must not keep a node from being drained.
+  # After `promote` no pod is ready. They must not keep a node from being drained.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
       {{- include "driftless.selector" . | nindent 6 }}
+{{- end }}

@@ -2,9 +2,7 @@
 apiVersion: v1
 kind: Secret
 metadata:
-  name: {{ include "driftless.name" . }}
-  labels:
-    {{- include "driftless.labels" . | nindent 4 }}
+  {{- include "driftless.metadata" (list .) | nindent 2 }}
 stringData:
   clone.yaml: |
     {{- include "driftless.config" . | nindent 4 }}

@@ -1,12 +1,10 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ include "driftless.name" . }}
-  labels:
-    {{- include "driftless.labels" . | nindent 4 }}
+  {{- include "driftless.metadata" (list . .Values.service) | nindent 2 }}
 spec:
   clusterIP: None
-  # Prometheus must also reach a replica that is not ready.
+  # Prometheus must also reach a pod that is not ready.
   publishNotReadyAddresses: true
   selector:
     {{- include "driftless.selector" . | nindent 4 }}

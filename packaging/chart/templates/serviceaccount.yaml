@@ -1,13 +1,7 @@
-{{- if not .Values.serviceAccount.name }}
+{{- if .Values.serviceAccount.create }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: {{ include "driftless.name" . }}
-  labels:
-    {{- include "driftless.labels" . | nindent 4 }}
-  {{- with .Values.serviceAccount.annotations }}
-  annotations:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
+  {{- include "driftless.metadata" (list . .Values.serviceAccount) | nindent 2 }}
 automountServiceAccountToken: false
 {{- end }}
