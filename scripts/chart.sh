@@ -2,15 +2,29 @@
 # Checks the Helm chart with each set of values in packaging/chart/ci. If kubeconform is installed, also compares the
 # manifests with Kubernetes' schemas, which it downloads. Arguments go to kubeconform instead of our own. So
 # `scripts/chart.sh -schema-location DIR` works without internet.
+# `scripts/chart.sh update` only copies the schema of the configuration into that of the values.
 set -euo pipefail
 cd "$(dirname "$0")/../packaging/chart"
+
+# Helm reads only one schema file.
+embed='.properties.config.allOf = ($config | map(del(."$schema", ."$id")))'
+schema() { jq --exit-status --slurpfile config ../clone.schema.json "$1" values.schema.json; }
+if [ "${1:-}" = update ]; then
+  updated=$(schema "$embed")
+  echo "$updated" >values.schema.json
+  exit
+fi
+if ! schema ". == ($embed)" >/dev/null; then
+  echo "values.schema.json does not match packaging/clone.schema.json: run scripts/chart.sh update" >&2
+  exit 1
+fi
 
 if ! command -v helm >/dev/null 2>&1; then
   echo "helm is missing: install it as https://helm.sh/docs/intro/install says" >&2
   exit 1
 fi
 if [ "$#" -eq 0 ]; then
-  # Kubernetes' own schemas do not contain the ServiceMonitor.
+  # Kubernetes' own schemas do not contain those of the Prometheus Operator.
   others=https://raw.githubusercontent.com/datreeio/CRDs-catalog/main
   set -- -schema-location default -schema-location "$others/{{.Group}}/{{.ResourceKind}}_{{.ResourceAPIVersion}}.json"
 fi
@@ -25,6 +39,21 @@ for values in ci/*-values.yaml; do
     fi
   done
 done
+helm lint --strict --quiet --set existingSecret=own,image.repository=driftless .
+
+# refused VALUE WORD: Helm must refuse the value with an error that has the word.
+refused() {
+  if answer=$(helm template . --values ci/dynamodb-values.yaml --set "$1" 2>&1) || [[ $answer != *"$2"* ]]; then
+    echo "the chart must refuse $1, and name $2" >&2
+    exit 1
+  fi
+  echo "$1: refused"
+}
+refused config.src.tabel_name=teleport tabel_name
+refused podLables.team=access podLables
+refused image.digest=latest digest
+refused 'prometheusRule.enabled=true,prometheusRule.disabled={DrilOld}' DrilOld
+
 if ! command -v kubeconform >/dev/null 2>&1; then
   echo "kubeconform is missing, so the manifests were not compared with Kubernetes' schemas"
 fi
