@@ -37,6 +37,7 @@ tests() { cargo test --locked --release --features prove --test "${2:-it}" -- "$
 
 page() { scripts/needs.sh browser && tests prove::page::; }
 package() { scripts/needs.sh build packages && scripts/dist.sh && scripts/package_test.sh; }
+chart() { scripts/needs.sh monitoring && scripts/chart.sh && tests/teleport/run.sh Release; }
 clouds() { scripts/needs.sh azure && tests prove::objects::other_clouds; }
 types() { tests dynamodb::types && tests types:: dynamodb; }
 kafka_connect() { scripts/jars.sh connect connect && tests prove::kafka::connect; }
@@ -79,6 +80,7 @@ prove 7.2 silent-source tests gone::promote_takes_under_ten_seconds
 prove 7.3 teleport tests/teleport/run.sh
 prove 8.1 page page
 prove 8.2 package package
+prove 8.3 chart chart
 prove 9.1 cluster tests prove::cluster::
 prove 9.2 recordings tests prove::objects::recordings
 prove 9.3 announced tests prove::objects::announced

@@ -5,11 +5,13 @@ import unittest
 import sandbox
 from backup import Backup
 from chart import Chart
+from eks import Eks
 from failover import Brake, DynamoDb, Kafka, Rotation, Sqlite
+from release import Release  # Needs no Teleport, so it is a proof of its own in scripts/prove.sh.
 from test_cluster import TestCluster
 from undo import Undo
 
-PROOFS = (Sqlite, DynamoDb, Rotation, Brake, Backup, Undo, Kafka, TestCluster, Chart)
+PROOFS = (Sqlite, DynamoDb, Rotation, Brake, Backup, Undo, Kafka, TestCluster, Chart, Eks)
 
 sandbox.isolate()
 unittest.main(defaultTest=[proof.__name__ for proof in PROOFS], verbosity=2)

@@ -2,7 +2,8 @@
 
 import json
 
-from sandbox import CLUSTER, REGIONS, Sandbox, driftless, figure, given, until
+from kubernetes import Kubernetes
+from sandbox import CLUSTER, REGIONS, driftless, figure, given
 
 IMAGE = "registry.example.com/driftless:1"
 VALUES = f"""\
@@ -33,22 +34,7 @@ auth:
 """
 
 
-class Chart(Sandbox):
-    def kubectl(self, *words):
-        return self.start("kubectl", "--server=https://localhost:6443", "--token=planted-token",
-                          f"--certificate-authority={self.ca}", *words)
-
-    def start_kubernetes(self):
-        self.serve(2379, "etcd", "--data-dir=etcd", "--unsafe-no-fsync")
-        tokens = self.write("tokens.csv", "planted-token,admin,1,system:masters\n")
-        server = self.serve(
-            6443, "kube-apiserver", "--etcd-servers=http://127.0.0.1:2379", f"--token-auth-file={tokens}",
-            f"--tls-cert-file={self.certificate}", f"--tls-private-key-file={self.key}",
-            f"--service-account-key-file={self.certificate}", f"--service-account-signing-key-file={self.key}",
-            "--service-account-issuer=https://localhost", "--advertise-address=192.0.2.1",
-            "--service-cluster-ip-range=10.0.0.0/24")
-        until("kube-apiserver is ready", lambda: self.kubectl("get", "--raw=/readyz").succeeds(), server)
-
+class Chart(Kubernetes):
     def apply(self, values, *options):
         """Renders the chart, and returns the objects as the server has accepted them."""
         manifests = self.call("helm", "template", "teleport", given("TELEPORT_CHART"), "--values", values)
@@ -76,5 +62,5 @@ class Chart(Sandbox):
         pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "auth"}, "spec": spec}
         self.kubectl("create", "-f", self.write("pod.json", json.dumps(pod))).output()
 
-        version = json.loads(self.kubectl("get", "--raw=/version").output())["gitVersion"]
+        version = self.version()
         figure(f"teleport chart: kube-apiserver {version} accepts {len(standby)} objects, and the auth pod with gate")
