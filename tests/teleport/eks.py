@@ -116,4 +116,7 @@ class Eks(Kubernetes):
             self.assertLess(len(json.dumps(json.loads((self.folder / f"{name}.json").read_text()))), 10240)
         config = base64.b64decode(self.get("secret/driftless")["data"]["clone.yaml"]).decode()
         self.assertTrue((self.folder / "journal.key").read_text().strip() in config, "the upgrade has lost the key")
+        home.process.end()
+        first.client("dynamodb").delete_table(TableName="teleport")
+        self.assertFalse(self.container(self.pod("driftless-test"), "check").succeeds(), "`helm test` passes without a source")
         figure(f"teleport on EKS: {len(steps)} of the guide's {len(blocks)} blocks of commands ran, and the drill passed")
