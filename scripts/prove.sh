@@ -40,6 +40,7 @@ package() { scripts/needs.sh build packages && scripts/dist.sh && scripts/packag
 clouds() { scripts/needs.sh azure && tests prove::objects::other_clouds; }
 types() { tests dynamodb::types && tests types:: dynamodb; }
 kafka_connect() { scripts/jars.sh connect connect && tests prove::kafka::connect; }
+lab() { scripts/needs.sh monitoring && tests/teleport/run.sh Lab; }
 
 echo "driftless $(git rev-parse --short HEAD 2>/dev/null), $(rustc --version), $(nproc) cores, load $(cut -d' ' -f1 /proc/loadavg)"
 prove 3.1 fresh-clone scripts/fresh.sh
@@ -77,6 +78,7 @@ prove 6.8 dynamodb-new-shard tests tail::data_prepper_7041 dynamodb
 prove 7.1 failover tests prove::failover::
 prove 7.2 silent-source tests gone::promote_takes_under_ten_seconds
 prove 7.3 teleport tests/teleport/run.sh
+prove 7.4 lab lab
 prove 8.1 page page
 prove 8.2 package package
 prove 9.1 cluster tests prove::cluster::

@@ -6,6 +6,7 @@ import sandbox
 from backup import Backup
 from chart import Chart
 from failover import Brake, DynamoDb, Kafka, Rotation, Sqlite
+from lab import Lab  # noqa: F401 (runs only by name, because it needs root and Compose)
 from test_cluster import TestCluster
 from undo import Undo
 
