@@ -62,6 +62,13 @@ monitoring: ## the alert rules and the dashboard (needs promtool)
 chart: ## the Helm chart (needs helm)
 	@scripts/chart.sh
 
+.PHONY: workflows prove-lab
+workflows: ## the GitHub workflows (needs actionlint, which uses shellcheck if it is installed)
+	actionlint
+
+prove-lab: servers-long ## the lab's tutorial without containers (TELEPORT=/usr/local/bin/teleport; needs root and Compose)
+	@scripts/prove.sh 7.4
+
 sim: ## the engine under SEEDS=N seeds of faults (SEED=n replays one)
 	$(if $(SEED),DRIFTLESS_SEED=$(SEED),DRIFTLESS_SEEDS=$(SEEDS)) $(CARGO) test --locked --release --package driftless-engine --test sim -- --nocapture
 

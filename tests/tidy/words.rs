@@ -51,6 +51,8 @@ fn everything() -> Vec<File> {
         (".cargo", ""),
         ("Cargo.toml", ""),
         ("docker-compose.yml", ""),
+        ("lab", ""),
+        (".github", ""),
         ("deny.toml", ""),
     ] {
         all.extend(files(&[place], ending));

@@ -1,0 +1,45 @@
+name: gate
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_call:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: gate-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container:
+      image: rust:1.95.0-bookworm
+      # The tests of a full disk mount a small one, and the tests that kill leave orphans to reap.
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v6
+        with: { persist-credentials: false }
+      - run: git config --global --add safe.directory "$PWD"
+      - uses: actions/cache@v5
+        with:
+          path: target/fixtures
+          key: servers-${{ hashFiles('crates/testkit/fixtures/**') }}
+      - run: .ci/run
+
+  manifests:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v6
+        with: { persist-credentials: false }
+      - name: Install actionlint
+        run: |
+          go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
+          echo "$(go env GOPATH)/bin" >>"$GITHUB_PATH"
+      - run: make workflows chart
+      - run: docker compose --profile '*' config --quiet
