@@ -60,6 +60,7 @@ services:
     depends_on:
       bucket: { condition: service_started }
       etcd-west: { condition: service_healthy }
+      setup: { condition: service_completed_successfully }
       teleport-east: { condition: service_healthy }
 
   gate:

@@ -85,23 +85,27 @@ class Compose:
     def runs(self, name):
         return name in self.running and self.running[name].poll() is None
 
-    def up(self, name):
-        if self.runs(name):
+    def up(self, name, seen):
+        """Visits each service once, as Compose does: a second `setup` would rewrite files that are being read."""
+        if name in seen:
             return
+        seen.add(name)
         service = self.services[name]
         for other, need in service.get("depends_on", {}).items():
-            self.up(other)
+            self.up(other, seen)
             if need["condition"] == "service_completed_successfully":
                 self.running[other].output()
-        self.running[name] = self.start(name)
+        if not self.runs(name):
+            self.running[name] = self.start(name)
         if check := service.get("healthcheck"):
             until(f"{name} is healthy", lambda: self.start(name, check["test"][1:], entry=False).succeeds(),
                   self.running[name])
 
     def up_all(self, *profiles):
+        seen = set()
         for name, service in self.services.items():
             if set(service.get("profiles", [None])) & {None, *profiles}:
-                self.up(name)
+                self.up(name, seen)
 
     def end(self, names, how):
         for name in names:
@@ -115,7 +119,7 @@ class Compose:
             case ["--profile", profile, "up", "--detach"]:
                 self.up_all(profile)
             case ["up", "--detach", "--wait", name]:
-                self.up(name)
+                self.up(name, set())
             case ["restart", "--no-deps", name]:
                 self.end([name], signal.SIGTERM)
                 self.running[name] = self.start(name)
