@@ -8,6 +8,7 @@ from chart import Chart
 from eks import Eks
 from failover import Brake, DynamoDb, Kafka, Rotation, Sqlite
 from release import Release  # Needs no Teleport, so it is a proof of its own in scripts/prove.sh.
+from lab import Lab  # noqa: F401 (runs only by name, because it needs root and Compose)
 from test_cluster import TestCluster
 from undo import Undo
 
