@@ -23,6 +23,7 @@ mod drill;
 mod dynamodb;
 mod equal;
 mod etcd;
+mod examples;
 mod failback;
 mod filter;
 mod gone;

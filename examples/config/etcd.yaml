@@ -1,0 +1,19 @@
+# A cluster's state on etcd, with client certificates. See docs/how-to/etcd.md.
+name: cluster
+src:
+  type: etcd
+  peers: ["https://etcd-a1:2379", "https://etcd-a2:2379", "https://etcd-a3:2379"]
+  prefix: /teleport
+  tls_ca_file: /etc/driftless/etcd-a/ca.pem
+  tls_cert_file: /etc/driftless/etcd-a/client.pem
+  tls_key_file: /etc/driftless/etcd-a/client.key
+dst:
+  type: etcd
+  peers: ["https://etcd-b1:2379", "https://etcd-b2:2379", "https://etcd-b3:2379"]
+  prefix: /teleport
+  tls_ca_file: /etc/driftless/etcd-b/ca.pem
+  tls_cert_file: /etc/driftless/etcd-b/client.pem
+  tls_key_file: /etc/driftless/etcd-b/client.key
+state_dir: /var/lib/driftless
+journal:
+  key: "${file:/etc/driftless/journal.key}"  # from `openssl rand -hex 32`
