@@ -39,7 +39,7 @@ def isolate():
 def given(variable, default=None):
     """Returns the path that an environment variable names."""
     path = os.environ.get(variable) or default
-    assert path and Path(path).exists(), f"set {variable}, as CONTRIBUTING.md says"
+    assert path and Path(path).exists(), f"set {variable}, as docs/how-to/develop.md says"
     return Path(path).resolve()
 
 

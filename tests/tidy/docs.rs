@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use crate::{File, files, report, root};
 
 fn documents() -> Vec<File> {
-    files(&["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "docs", "benches", "crates"], ".md")
+    let mut all = files(&["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md"], ".md");
+    all.extend(files(&["docs", "benches", "crates", "packaging", "examples", "lab"], ".md"));
+    all
 }
 
 /// The target of each `[text](target)`, with its line number.
@@ -60,6 +62,19 @@ fn links_lead_somewhere() {
             if !target.exists() || (!fragment.is_empty() && !has_anchor(&text, fragment)) {
                 findings.push(format!("{}:{number}: nothing is at {link}", file.path));
             }
+        }
+    }
+    report(findings);
+}
+
+#[test]
+fn each_page_is_in_the_table_of_contents() {
+    let summary = std::fs::read_to_string(root().join("docs/SUMMARY.md")).unwrap();
+    let mut findings = Vec::new();
+    for file in files(&["docs"], ".md") {
+        let page = file.path.strip_prefix("docs/").unwrap();
+        if page != "SUMMARY.md" && !summary.contains(&format!("]({page})")) {
+            findings.push(format!("docs/SUMMARY.md: {page} is missing"));
         }
     }
     report(findings);
@@ -282,13 +297,13 @@ fn quotes(text: &str, sign: &str) -> bool {
 
 #[test]
 fn each_promise_is_quoted_by_a_test() {
-    let readme = std::fs::read_to_string(root().join("README.md")).unwrap();
-    let promises: Vec<&str> = readme
+    let text = std::fs::read_to_string(root().join("docs/explanation/guarantees.md")).unwrap();
+    let promises: Vec<&str> = text
         .lines()
         .filter(|line| line.strip_prefix("| P").is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit())))
         .filter_map(|line| line[2..].split_whitespace().next())
         .collect();
-    assert_eq!(promises.len(), 13, "the README's promises are no longer found where this test looks: {promises:?}");
+    assert_eq!(promises.len(), 13, "the promises are no longer found where this test looks: {promises:?}");
     let mut tests = files(&["tests/it", "scripts"], "");
     // Of the product's files, only their tests count.
     for mut file in files(&["src", "crates"], ".rs") {
@@ -298,7 +313,7 @@ fn each_promise_is_quoted_by_a_test() {
         tests.push(file);
     }
     let broken = |promise: &&str| !tests.iter().any(|file| quotes(&file.text, promise));
-    report(promises.iter().filter(|p| broken(p)).map(|p| format!("README.md: no test quotes {p}")).collect());
+    report(promises.iter().filter(|p| broken(p)).map(|p| format!("guarantees.md: no test quotes {p}")).collect());
 }
 
 #[test]
