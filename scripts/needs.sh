@@ -64,7 +64,10 @@ for part in "$@"; do
       # Debian has no small S3 server with conditional writes, so scripts/go_server.sh builds one.
       need go golang-go
       ;;
-    long) need faketime faketime ;;
+    long)
+      need faketime faketime
+      need ip iproute2
+      ;;
     browser)
       need chromedriver chromium chromium-driver
       need curl curl
