@@ -30,8 +30,9 @@ demo: ## a live SQLite replica with a writer, a kill -9, a resume and a verify
 test: ## the gate: every backend against a real server, in minutes
 	@scripts/test.sh
 
-test-long: ## the gate's tests and the slow ones, optimised; then clippy with each feature alone
+test-long: ## the gate's tests and the slow ones, optimised; the commands of the documents; clippy with each feature alone
 	@scripts/test.sh long
+	@tests/pages/run.sh
 	@scripts/lint.sh features
 
 servers: ## installs what the gate needs (root or sudo, for apt); does nothing if nothing is missing
@@ -55,6 +56,10 @@ drill: servers ## the rehearsal of a failover (TELEPORT=/usr/local/bin/teleport 
 dist: ## an archive with the program and a Debian package with its service, in target/dist
 	@scripts/needs.sh build
 	@scripts/dist.sh
+
+.PHONY: book
+book: ## the documents as a site, in target/book (needs mdbook)
+	@scripts/book.py
 
 monitoring: ## the alert rules and the dashboard (needs promtool)
 	@scripts/monitoring.sh
