@@ -31,12 +31,13 @@ sed -i -e "s/^\.TH \([^ ]*\) 1 .*/.TH \1 1 $day \"driftless $version\"\n.ad l\n.
   "$root"/usr/share/man/man1/*
 gzip -9n "$root"/usr/share/man/man1/*
 # An operator may need these pages when the internet is unreachable.
-install -D -m 0644 -t "$doc" README.md docs/*.md
-# They are all in one folder there. Links to pages that the package lacks become plain text.
-sed -i -e 's,](docs/,](,g' -e 's,](\.\./,](,g' "$doc"/*.md
-(cd "$doc" && perl -0777 -pi -e 's/\[([^]]+)\]\((?!https?:|#)([^)#]+)(#[^)]*)?\)/-e $2 ? $& : $1/ge' -- *.md)
-install -D -m 0644 -t "$doc/monitoring" monitoring/rules.yaml monitoring/dashboard.json
-install -D -t "$doc/examples/on_promote" examples/on_promote/*.sh
+mkdir -p "$doc"
+cp -r --parents -t "$doc" README.md SECURITY.md docs examples monitoring/{rules.yaml,dashboard.json} packaging/chart/README.md
+rm "$doc"/docs/{SUMMARY.md,book.toml}
+chmod -R u=rwX,go=rX "$doc"
+# Links to files that the package lacks become plain text.
+find "$doc" -name '*.md' -exec perl -MFile::Basename -0777 -pi \
+  -e '$folder = dirname $ARGV; s/\[([^]]+)\]\((?!https?:|#)([^)#]+)(#[^)]*)?\)/-e "$folder\/$2" ? $& : $1/ge' {} +
 install -m 0644 LICENSE "$doc/copyright"
 gzip -9nc CHANGELOG.md >"$doc/changelog.gz"
 
