@@ -273,7 +273,7 @@ fn described_and_defined_commands_are_the_same() {
                 let verb = command.split_whitespace().next().unwrap_or_default();
                 shown.insert(verb.to_owned());
                 let in_prose = !line.contains("  ") && !line.contains('`');
-                if !in_prose && !verbs.contains(verb) {
+                if !in_prose && verb != "--version" && !verbs.contains(verb) {
                     findings.push(format!("{}:{}: `driftless {verb}` is no command", file.path, number + 1));
                 }
             }
