@@ -20,6 +20,7 @@ sandbox.REGIONS = ("us-east-1", "us-west-2")
 import aws  # It reads the regions when it is imported.
 
 CONFIG, STATE = Path("/etc/driftless/clone.yaml"), Path("/var/lib/driftless")
+NOT_ROOT = ["unshare", "--map-user=1", "--map-group=1"]
 VALUES = """\
 clusterName: example.com
 chartMode: aws
@@ -50,8 +51,11 @@ def isolate():
     Path("/etc/passwd").write_text(f"root:x:0:0::/:\npostgres:x:1:1::/:\ndriftless:x:{user}:{user}::{STATE}:\n")
     Path("/etc/group").write_text(f"root:x:0:\ndriftless:x:{user}:\n")
     Path("/etc/hosts").write_text("127.0.0.1 localhost\n127.0.1.1 db-1\n127.0.1.2 db-2\n")
-    Path("/run/bin").mkdir()
-    Path("/run/bin/driftless").symlink_to(sandbox.driftless())
+    # There, driftless must not take itself for root, because it could not become the owner of a folder.
+    program = Path("/run/bin/driftless")
+    program.parent.mkdir()
+    program.write_text(f'#!/bin/sh\nexec {sandbox.shell(*([] if user else NOT_ROOT), sandbox.driftless())} "$@"\n')
+    program.chmod(0o755)
     os.environ["PATH"] = "/run/bin:" + os.environ["PATH"]
     os.umask(0o022)
 
@@ -99,9 +103,8 @@ class Database:
         machine.call(*f"""openssl req -x509 -nodes -newkey rsa:2048 -subj /CN={host} -keyout {host}.key -out {host}.crt
             -CA ca.crt -CAkey ca.key -addext subjectAltName=DNS:{host} -addext basicConstraints=CA:false""".split())
         # PostgreSQL refuses to run as root.
-        user = ["unshare", "--map-user=1", "--map-group=1"]
-        machine.call(*user, programs / "initdb", "--no-sync", "--encoding=UTF8", "--username=teleport", host)
-        server = machine.start(*user, programs / "postgres", "-D", host, "-h", host, "-k", "", "--wal_level=logical",
+        machine.call(*NOT_ROOT, programs / "initdb", "--no-sync", "--encoding=UTF8", "--username=teleport", host)
+        server = machine.start(*NOT_ROOT, programs / "postgres", "-D", host, "-h", host, "-k", "", "--wal_level=logical",
                                "--ssl=on", f"--ssl_cert_file=../{host}.crt", f"--ssl_key_file=../{host}.key")
         machine.addCleanup(server.end, signal.SIGQUIT)
         until(f"{host} is ready", lambda: machine.start("pg_isready", "-h", host).succeeds(), server)
