@@ -1,6 +1,6 @@
 # The commands for daily work. These four work in a fresh clone on Debian 12, if Rust is installed.
 #
-#   make demo           a live replica with a writer, a kill -9, a resume and a verify; under a minute after the build
+#   make demo           a simulated cluster survives four disasters; under a minute after the build
 #   make test           the gate: tests against real servers, which it installs if they are missing
 #   make test-long      the gate's tests and the slow ones, optimised: all routes, versions and faults
 #   make prove          every claim at full size, one line per figure; takes hours and needs a quiet machine
@@ -18,11 +18,12 @@ DEMO := --locked --package driftless --no-default-features --features sqlite
 SEEDS ?= 1000
 
 .PHONY: help demo test test-long servers servers-long lint fmt tidy drill dist monitoring chart sim mutants bench bench-peers prove prove-teleport
+.PHONY: schema images book workflows prove-lab
 
 help: ## lists the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 24
 
-demo: ## a live SQLite replica with a writer, a kill -9, a resume and a verify
+demo: ## a simulated cluster survives a kill -9, a deleted role, a wipe and a lost region
 	@scripts/needs.sh build
 	$(CARGO) build $(DEMO)
 	@$(CARGO) run --quiet $(DEMO) -- demo
@@ -30,9 +31,10 @@ demo: ## a live SQLite replica with a writer, a kill -9, a resume and a verify
 test: ## the gate: every backend against a real server, in minutes
 	@scripts/test.sh
 
-test-long: ## the gate's tests and the slow ones, optimised; the commands of the documents; clippy with each feature alone
+test-long: ## the gate's tests and the slow ones, optimised; the documents; a browser; clippy with each feature alone
 	@scripts/test.sh long
 	@tests/pages/run.sh
+	@scripts/needs.sh browser && tests/browser/page.py
 	@scripts/lint.sh features
 
 servers: ## installs what the gate needs (root or sudo, for apt); does nothing if nothing is missing
@@ -57,7 +59,15 @@ dist: ## an archive with the program and a Debian package with its service, in t
 	@scripts/needs.sh build
 	@scripts/dist.sh
 
-.PHONY: book
+schema: ## writes the JSON Schema of the configuration, for editors and the chart (needs jq)
+	DRIFTLESS_WRITE_SCHEMA=1 $(CARGO) test --locked --quiet --workspace --lib schema_tests
+	@scripts/chart.sh update
+
+images: ## makes the README's screenshot, recording and chart
+	@scripts/needs.sh build browser
+	$(CARGO) build $(DEMO)
+	DRIFTLESS=$(or $(CARGO_TARGET_DIR),target)/debug/driftless scripts/images.py
+
 book: ## the documents as a site, in target/book (needs mdbook)
 	@scripts/book.py
 
@@ -67,7 +77,6 @@ monitoring: ## the alert rules and the dashboard (needs promtool)
 chart: ## the Helm chart (needs helm)
 	@scripts/chart.sh
 
-.PHONY: workflows prove-lab
 workflows: ## the GitHub workflows (needs actionlint, which uses shellcheck if it is installed)
 	actionlint
 

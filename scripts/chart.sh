@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../packaging/chart"
 
 # Helm reads only one schema file.
-embed='.properties.config.allOf = ($config | map(del(."$schema", ."$id")))'
+embed='.properties.config.allOf = ($config | map(del(."$schema", .definitions))) | .definitions += $config[0].definitions'
 schema() { jq --exit-status --slurpfile config ../clone.schema.json "$1" values.schema.json; }
 if [ "${1:-}" = update ]; then
   updated=$(schema "$embed")

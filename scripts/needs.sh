@@ -70,6 +70,7 @@ for part in "$@"; do
       ;;
     browser)
       need chromedriver chromium chromium-driver
+      /usr/bin/python3 -c 'import selenium' 2>/dev/null || missing+=(python3-selenium)
       need curl curl
       ;;
     monitoring) need promtool prometheus ;;

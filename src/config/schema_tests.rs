@@ -165,7 +165,11 @@ fn the_samples_reach_every_documented_key() {
 fn the_schema_is_up_to_date() {
     let schema = format!("{:#}\n", Requests::record().schema());
     if std::env::var_os("DRIFTLESS_WRITE_SCHEMA").is_some() {
-        std::fs::write(FILE, &schema).unwrap();
+        return std::fs::write(FILE, &schema).unwrap();
     }
     assert!(std::fs::read_to_string(FILE).unwrap() == schema, "run `make schema`");
+let chart = include_str!("../../packaging/chart/values.schema.json");
+let [own, chart] = [&schema, chart].map(|text| text.parse::<Value>().unwrap());
+let has = |(key, value): (&String, &Value)| chart["definitions"][key] == *value;
+assert!(own["definitions"].as_object().unwrap().iter().all(has), "run `make schema`");
 }

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 
+use driftless_teleport::filter::rules::NEVER;
 use driftless_core::error::Result;
 use driftless_core::model::{Batch, Layout, Micros, Op, Row};
 use driftless_journal::{Fetched, Reader};
@@ -84,7 +85,7 @@ impl RecentChanges {
     fn note(&mut self, Row { at, op, key, .. }: Row<'_>) {
         let class = match classes::of(key).map(|known| known.class) {
             Some(Class::Presence) => return,
-            _ if key.starts_with(b".locks/") => return,
+            _ if key.starts_with(NEVER.as_bytes()) => return,
             known => known.map_or("other", Class::name),
         };
         match self.entries.iter_mut().find(|one| (one.op, one.class) == (op, class) && at - one.at < 1_000_000) {

@@ -492,10 +492,10 @@ fn the_configuration_may_be_named_anywhere_and_the_output_is_short() {
     assert_says(&run("backup -c clone.yaml -p none ls"), 2, &["cannot find pipeline"]);
     assert_says(&run("--help"), 0, &["Set up:", "Run:", "Recover:", "Inspect:", "/etc/driftless/clone.yaml"]);
     assert!(run("--help").stdout.lines().all(|line| line.chars().count() <= 80));
-    assert_eq!(["check", "check -v"].map(|verb| site.run(verb, &[]).stdout.contains("note:")), [false, true]);
 
     let dst = "{ type: postgresql, conn_string: 'postgresql://db.invalid/x?sslmode=verify-full&sslrootcert=system' }";
     site.configure(&format!("src: {src}\ndst: {dst}"));
+    assert_eq!(["check", "check -v"].map(|verb| site.run(verb, &[]).stdout.contains("note:")), [false, true]);
     assert!(!site.run("check -v", &[]).stdout.contains("is encrypted"));
     site.configure(&format!("src: {src}\ndst: {}", dst.replace("conn_", "con_")));
     assert_says(&site.run("check", &[]), 2, &["unknown key `con_string` in `dst`; did you mean `conn_string`?"]);
@@ -508,5 +508,5 @@ fn the_demo_brings_its_cluster_back() {
     let story = ["kill -9", "demo: equal", "deleted  role/dev", "the brake holds", "promote --at", "byte for byte"];
     crate::promote::assert_says(&site.run_alone("demo", &["--keep", "a b"]), 0, &story);
     let replica = crate::prove::sides::Side::sqlite(&site.folder().join("a b/region-b"), None);
-    assert_eq!(["/roles/", "/web/users/", "/authorities/"].map(|prefix| replica.keys(prefix).len()), [3, 200, 2]);
+    assert_eq!(["/roles/", "/web/users/", "/authorities/"].map(|prefix| replica.keys(prefix).len()), [3, 4, 2]);
 }

@@ -21,6 +21,8 @@ NOT_RUN = {
     # Builds and installation. `make prove` runs them, with scripts/fresh.sh and scripts/package_test.sh.
     r"make (demo|test|dist)": None,
     r"apt install \./target/dist/driftless_\*\.deb": None,
+    # tests/browser/page.py runs this one.
+    r"driftless demo --serve": None,
     # These need systemd.
     r"systemctl (enable --now|restart) driftless": "restart_service",
     r"systemctl disable --now teleport": "stop_teleport",
@@ -126,6 +128,17 @@ class Page:
         for name in ("clone.yaml", "clone-standby.yaml"):
             CONFIG.with_name(name).write_text((self.folder / name).read_text())
         self.restart_service(command)
+
+
+class Readme(Page, machine.Postgresql):
+    page = "README.md"
+
+
+class Demo(Page, machine.Sqlite):
+    page = "docs/tutorials/demo.md"
+
+    def test_works_as_it_is_written(self):
+        self.follow((ROOT / self.page).read_text())
 
 
 class GettingStarted(Page, machine.Postgresql):

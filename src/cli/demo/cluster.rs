@@ -17,7 +17,6 @@ use crate::cli::print::number;
 pub(super) const ROLE: &str = "/roles/dev/params";
 const NAME: &str = "demo.example.com";
 const NODES: u64 = 2_000;
-const USERS: u64 = 200;
 
 /// The tables of Teleport's `lite` backend.
 const SCHEMA: &str = "
@@ -61,8 +60,8 @@ impl Cluster {
         for role in ["dba", "dev", "oncall"] {
             put(&format!("/roles/{role}/params"), "role", role, json!({"allow": {"logins": [role]}}))?;
         }
-        for user in (0..USERS).map(|n| format!("user-{n}")) {
-            put(&format!("/web/users/{user}/params"), "user", &user, json!({"roles": ["dev"]}))?;
+        for user in ["ann", "bob", "eve", "kim"] {
+            put(&format!("/web/users/{user}/params"), "user", user, json!({"roles": ["dev"]}))?;
         }
         (0..NODES).try_for_each(|_| cluster.heartbeat())?;
         Ok(cluster)

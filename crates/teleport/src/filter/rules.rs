@@ -14,7 +14,7 @@ use super::pseudonyms::Pseudonyms;
 
 /// The key prefix of Teleport's internal locks. They are never replicated, because a lock that one cluster holds must
 /// not block the other cluster.
-pub(crate) const NEVER: &str = ".locks/";
+pub const NEVER: &str = ".locks/";
 
 /// The filter rules of a stream: which items are left out, renamed or masked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

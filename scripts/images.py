@@ -1,0 +1,78 @@
+#!/usr/bin/env python3
+"""Makes the pictures of the README in docs/images, with the program that DRIFTLESS names."""
+
+import html
+import os
+import re
+import shutil
+import subprocess
+import textwrap
+import time
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+IMAGES, TARGET = ROOT / "docs/images", Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"))
+COLUMNS, ROWS, HEIGHT = 92, 24, 20
+
+
+def save(name, width, height, style, parts):
+    head = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" xml:space="preserve">'
+    (IMAGES / name).write_text("\n".join([head, f"<style>{style}</style>", *parts, "</svg>\n"]))
+
+
+def page():
+    story = [ROOT / "tests/browser/page.py", "-k", "story"]
+    subprocess.run(story, env=dict(os.environ, SAMPLES="58"), check=True)
+    shutil.copy(TARGET / "screenshots/healthy-1280-light.png", IMAGES / "page.png")
+
+
+def demo():
+    """Records the demo as it runs, and adds time to read before each disaster."""
+    begun, lines = time.monotonic(), []
+    with subprocess.Popen([os.environ["DRIFTLESS"], "demo"], stdout=subprocess.PIPE, text=True) as running:
+        for line in running.stdout:
+            begun -= 3 if line == "\n" else 0
+            colour = {"#": "#ffc53d", "$": "#70b8ff"}.get(line[0], "#edeef0")
+            parts = textwrap.wrap(line, COLUMNS, subsequent_indent=" " * 5, break_on_hyphens=False) or [""]
+            lines += [(time.monotonic() - begun, colour, part) for part in parts]
+    assert running.returncode == 0
+    seconds = lines[-1][0] + 6
+
+    def frames(name, rows):
+        steps = {f"{(at - lines[0][0]) / seconds:.1%}": rows(n + 1) * HEIGHT for n, (at, *_) in enumerate(lines)}
+        steps["100%"] = rows(len(lines)) * HEIGHT
+        rules = "".join(f"{at}{{transform:translateY({y}px)}}" for at, y in steps.items())
+        return f"@keyframes {name}{{{rules}}}#{name}{{animation:{name} {seconds:.0f}s step-end infinite}}"
+
+    style = f"text{{font:14px monospace;white-space:pre}}#cover{{transform:translateY({ROWS * HEIGHT}px)}}"
+    style += frames("text", lambda n: min(0, ROWS - n)) + frames("cover", lambda n: min(n, ROWS))
+    texts = [f'<text y="{n * HEIGHT + 15}" fill="{ink}">{html.escape(text)}</text>' for n, (_, ink, text) in enumerate(lines)]
+    fill = 'width="100%" height="100%" fill="#111314"'
+    screen = [f'<svg x="16" y="16" width="788" height="{ROWS * HEIGHT}"><g id="text">', *texts, f'</g><rect id="cover" {fill}/></svg>']
+    save("demo.svg", 820, ROWS * HEIGHT + 32, style, [f'<rect {fill} rx="8"/>', *screen])
+
+
+def figures():
+    """Draws the first table of the page of figures."""
+    table = (ROOT / "docs/reference/figures.md").read_text().split("## Beside other programs")[1].split("\n## ")[0]
+    rows = re.findall(r"(?m)^\| (.*?) \| (.*?) \| ([\d.]+) × \|$", table.replace("`", "").replace(r"\|", "∣"))
+    height, scale = 30 * len(rows) + 50, 280 / max(float(factor) for *_, factor in rows)
+    parts = ['<rect width="100%" height="100%" rx="8" fill="#fff"/>']
+    for n, (what, peer, factor) in enumerate(rows):
+        y, width = 30 * n + 30, float(factor) * scale
+        parts += [
+            f'<text x="470" y="{y}" text-anchor="end">{what} <tspan fill="#5b6168">beside {peer}</tspan></text>',
+            f'<rect x="480" y="{y - 14}" width="{width:.0f}" height="18" fill="#0d74ce"/>',
+            f'<text x="{486 + max(width, scale):.0f}" y="{y}">{factor} ×</text>',
+        ]
+    parts += [
+        f'<path d="M{480 + scale:.0f},10V{height - 32}" stroke="#1c2024" stroke-dasharray="3"/>',
+        f'<text x="{480 + scale:.0f}" y="{height - 14}" text-anchor="middle">1 × is as fast; longer is faster</text>',
+    ]
+    save("figures.svg", 820, height, "text{font:13px sans-serif}", parts)
+
+
+if __name__ == "__main__":
+    page()
+    demo()
+    figures()
