@@ -54,9 +54,13 @@ pub(super) fn text(receipt: &Receipt) -> String {
             ("BOTS", bots, "; Teleport will lock those that joined with a token, so join them again"),
         ] {
             // LIMIT: after a wipe, every user is among them.
-let (first, more) = names.split_at(names.len().min(20));
-let more = if more.is_empty() { String::new() } else { format!(" and {} more, see `driftless history`", more.len()) };
-lines.extend((!names.is_empty()).then(|| format!("  {label:15} {}{more}{advice}", first.join(", "))));
+            let (first, more) = names.split_at(names.len().min(20));
+            let more = if more.is_empty() {
+                String::new()
+            } else {
+                format!(" and {} more, see `driftless history`", more.len())
+            };
+            lines.extend((!names.is_empty()).then(|| format!("  {label:15} {}{more}{advice}", first.join(", "))));
         }
     }
     lines.extend(contents_lines(&receipt.contents));

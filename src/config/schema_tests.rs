@@ -168,8 +168,8 @@ fn the_schema_is_up_to_date() {
         return std::fs::write(FILE, &schema).unwrap();
     }
     assert!(std::fs::read_to_string(FILE).unwrap() == schema, "run `make schema`");
-let chart = include_str!("../../packaging/chart/values.schema.json");
-let [own, chart] = [&schema, chart].map(|text| text.parse::<Value>().unwrap());
-let has = |(key, value): (&String, &Value)| chart["definitions"][key] == *value;
-assert!(own["definitions"].as_object().unwrap().iter().all(has), "run `make schema`");
+    let chart = include_str!("../../packaging/chart/values.schema.json");
+    let [own, chart] = [&schema, chart].map(|text| text.parse::<Value>().unwrap());
+    let has = |(key, value): (&String, &Value)| chart["definitions"][key] == *value;
+    assert!(own["definitions"].as_object().unwrap().iter().all(has), "run `make schema`");
 }

@@ -3,12 +3,12 @@
 
 use std::collections::VecDeque;
 
-use driftless_teleport::filter::rules::NEVER;
 use driftless_core::error::Result;
 use driftless_core::model::{Batch, Layout, Micros, Op, Row};
 use driftless_journal::{Fetched, Reader};
 use driftless_teleport::cluster::Contents;
 use driftless_teleport::filter::classes::{self, Class};
+use driftless_teleport::filter::rules::NEVER;
 
 use crate::config::{AnyPipeline, Config};
 use crate::ops::local::Local;

@@ -272,3 +272,27 @@ fn clone_stops_while_it_connects_to_a_silent_source() {
     assert_eq!(running.stop(PATIENCE).code(), Some(1), "{}", site.log());
     assert!(site.log().contains("stopped before the copy was complete"), "{}", site.log());
 }
+
+/// The pipeline's start alone takes longer than `progress`, as it does with the usual limits at 200 ms.
+#[test]
+#[ignore = "make test-long"]
+fn a_far_replica_gets_the_last_changes_before_it_is_promoted() {
+    for (name, options) in [("far_lost", &["--source-lost"][..]), ("far_planned", &[])] {
+        let (site, sink, way) = (Site::new(name, ""), PgDb::empty(pg::primary(), name), Proxy::to(pg::primary().port));
+        let source = crate::brake::side(&site, "sqlite", "src", Some(&cluster_items()));
+        site.configure(&format!("name: {name}\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml_by(way.port)));
+        let running = site.start("run", &[]);
+        site.until_caught_up(PATIENCE);
+        way.set(Weather::Silent);
+        for n in 1..=3 {
+            source.set(&format!("/late/{n}"), "{}");
+            site.wait("the journal has it", PATIENCE, || crate::history::count(&site, "/late/") == n);
+        }
+        running.kill();
+        [Weather::Cut, Weather::Fair].into_iter().for_each(|weather| way.set(weather));
+        way.delay(std::time::Duration::from_millis(20));
+        site.timing("progress=3s");
+        site.done("promote", options);
+        assert_eq!(sink.run("select count(*) from kv where key like '/late/%'"), "3", "{}", site.log());
+    }
+}

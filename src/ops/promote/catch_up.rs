@@ -237,14 +237,14 @@ pub(super) async fn compare(config: &Config, pipeline: &Pipeline) -> Result<Opti
 async fn wait_for_goal(route: &Route, shared: &StatusHandle, goal: &Goal) -> Result<()> {
     let (local, limits) = (&route.local, &route.timing.limits);
     let (mut last, mut since) = (None, Instant::now());
-    let mut timeout = limits.progress;
-    while since.elapsed() < timeout {
+    let mut allowance = None;
+    loop {
         let mut status = shared.get();
         if let Goal::Topic(_) = goal {
             status.frontier = status::inspect(route).await?.map(|record| record.frontier()).unwrap_or_default();
         }
         let is_open = matches!(status.phase, Phase::CatchingUp | Phase::Following);
-        timeout = match goal {
+        let timeout = match goal {
             Goal::Journal(_) if is_open && status.drained => JOURNAL_TIMEOUT,
             // Only the source could close the gap.
             Goal::Journal(_) if status.phase == Phase::Gap => Duration::ZERO,
@@ -261,10 +261,30 @@ async fn wait_for_goal(route: &Route, shared: &StatusHandle, goal: &Goal) -> Res
         if reached != last {
             (last, since) = (reached, Instant::now());
         }
+        if since.elapsed() >= timeout + allowance.unwrap_or_default() {
+            if allowance.is_some() || timeout.is_zero() {
+                break;
+            }
+            allowance = Some(allowance_for_distance(route, goal).await.unwrap_or_default());
+        }
         tokio::time::sleep(POLL).await;
     }
     let why = crate::ops::view::reasons(&shared.get()).to_string();
     let why = if why.is_empty() { "the source may have stopped answering" } else { &why };
-    let seconds = timeout.as_secs();
+    let seconds = since.elapsed().as_secs();
     Err(Error::transient(format!("cannot copy the last changes: nothing has arrived for {seconds} s: {why}")))
+}
+
+/// Measures how much longer a pipeline may be without progress because its sides are far away. `None` if one is silent.
+async fn allowance_for_distance(route: &Route, goal: &Goal) -> Option<Duration> {
+    /// LIMIT: a pipeline's start takes as many round trips as some dozen of these questions.
+    const QUESTIONS: u32 = 100;
+    let begun = Instant::now();
+    let asked = async {
+        status::inspect(route).await?;
+        if matches!(goal, Goal::Journal(_)) { Ok(()) } else { route.source.source.head().await.map(drop) }
+    };
+    tokio::time::timeout(route.timing.limits.facts, asked).await.ok()?.ok()?;
+    // LIMIT: the cluster is down meanwhile.
+    Some((begun.elapsed() * QUESTIONS).min(Duration::from_secs(300)))
 }

@@ -260,9 +260,13 @@ impl Observed {
         if is_lost {
             // Only that machine has the journal. A topic is there for all.
             if route.source.topic.is_none()
-                && seen.is_run_elsewhere(route, route.timing.limits.long_owner_watch()).await? && let Some(record) = &seen.record {
-let host = record.owner.host();
-refusals.push(format!("a driftless process on another machine runs this pipeline; run `promote` there, on {host}"));
+                && seen.is_run_elsewhere(route, route.timing.limits.long_owner_watch()).await?
+                && let Some(record) = &seen.record
+            {
+                let host = record.owner.host();
+                refusals.push(format!(
+                    "a driftless process on another machine runs this pipeline; run `promote` there, on {host}"
+                ));
             }
             let frontier = seen.record.as_ref().map(PipelineRecord::frontier).unwrap_or_default();
             if let Some(folder) = shared::turned_off_ahead(config, &route.pipeline, &frontier) {
