@@ -120,12 +120,14 @@ pub(crate) struct BackedUp {
 pub(crate) async fn back_up(config: &Config, pipeline: &AnyPipeline, backup: &Backup) -> Result<BackedUp> {
     let mut promoted = None;
     if let Some(replica) = config.pipelines.iter().find(|one| one.name == pipeline.name) {
-        match direction::control_record(&config.open_sink(replica)?, config.timing.limits.answer).await {
-            Ok(record) if record.promotion.is_some() => promoted = Some(direction::reversed(config, replica)?.to_any()),
-            Ok(_) => {}
-            Err(error) => {
-                tracing::warn!(%error, "cannot ask the replica whether it was promoted; backing up the source")
-            }
+        // A snapshot of an abandoned source would be the newest one, so a restore would undo all since the failover.
+        let unknown = |error: Error| {
+            let remedy = "only if the source is still live, back it up with a copy of the file that has no `dst`";
+            error.during(format!("ask whether the replica of {} was promoted", replica.name)).with(remedy)
+        };
+        let record = direction::control_record(&config.open_sink(replica)?, config.timing.limits.request).await;
+        if record.map_err(unknown)?.promotion.is_some() {
+            promoted = Some(direction::reversed(config, replica)?.to_any());
         }
     }
     let live = promoted.as_ref().unwrap_or(pipeline);

@@ -264,6 +264,10 @@ fn a_machine_without_the_journal_sets_the_replica_back_from_the_backup() {
     // From now on the replica is the cluster.
     replica.set("/apps/after", "{}");
     site.done("backup", &[]);
+    sh(site, "mv replica away; mkdir replica; head -c 8192 /dev/urandom > replica/sqlite.db");
+    let refused = site.run("backup", &[]);
+    assert!(refused.code != Some(0) && refused.stderr.contains("has no `dst`"), "{}", refused.stderr);
+    sh(site, "rm -r replica; mv away replica");
     replica.assert_in(&case.restored(&[]));
 }
 

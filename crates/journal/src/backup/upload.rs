@@ -5,6 +5,7 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Row, commit_time};
 use driftless_core::pages::Pages;
+use driftless_core::pages::any_row;
 use driftless_core::store::Store;
 use driftless_objects::settings::Location;
 use driftless_objects::store::find;
@@ -53,7 +54,8 @@ impl Uploader {
         if let (Some(key), Some(table)) = (self.identity_key(), store.tables().await?.first()) {
             cluster = store.get(table, &[key], Batch::unpooled()).await?.rows().find_map(|row| self.cluster_in(row));
         }
-        if !self.takes(&cluster) {
+        let is_wiped = self.items.is_some() && cluster.is_none() && !any_row(store, |_| Ok(true)).await?;
+        if is_wiped || !self.takes(&cluster) {
             return Err(self.refusal());
         }
         let start = Start { number: self.next_number(), index: 0, offset: 0 };
