@@ -122,7 +122,13 @@ impl Settings for Options {
     fn traits(&self) -> SourceTraits {
         let raw = "must be 1 for a raw DynamoDB table, because it cannot be read in the order of its keys";
         let one_lane = (self.layout == Layout::Raw).then_some(raw);
-        SourceTraits { forgets: true, is_billed: true, one_lane, extent: vec![format!("table {:?}", self.table)] }
+        SourceTraits {
+            forgets: true,
+            is_billed: true,
+            lacks_commit_times: false,
+            one_lane,
+            extent: vec![format!("table {:?}", self.table)],
+        }
     }
 
     /// Returns the default number of lanes: several between two Teleport tables, otherwise one. Several lanes are safe

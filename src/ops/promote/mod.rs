@@ -118,7 +118,9 @@ impl Replica {
         replica.review_hold(config).await?;
         check_contents(&route, &mut replica.receipt);
         let (complete, is_estimate) = match &replica.earlier {
-            Some(earlier) if earlier.is_complete => (Some(earlier.at.as_microsecond()), false),
+            Some(earlier) if earlier.is_complete => {
+                (Some(earlier.at.as_microsecond()), slices[0].src.traits().lacks_commit_times)
+            }
             _ if replica.receipt.source_used => (Some(wall_clock()), false),
             _ => complete_until(&observed).await?,
         };

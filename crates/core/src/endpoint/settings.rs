@@ -74,6 +74,8 @@ pub struct SourceTraits {
     pub forgets: bool,
     /// Whether each read of the whole source costs money.
     pub is_billed: bool,
+    /// Whether the time of a change is when driftless read it, because the source tells none.
+    pub lacks_commit_times: bool,
     /// The error text for `lanes` above 1, such as "must be 1 for a topic"; `None` if the source allows several lanes.
     pub one_lane: Option<&'static str>,
     /// One text for each table or prefix that the settings select, such as `prefix "/a/"`. The sink records these

@@ -92,7 +92,7 @@ impl Settings for EtcdSettings {
 
     fn traits(&self) -> SourceTraits {
         let extent = self.prefix.iter().map(|prefix| format!("prefix {prefix:?}")).collect();
-        SourceTraits { forgets: true, extent, ..SourceTraits::default() }
+        SourceTraits { forgets: true, lacks_commit_times: true, extent, ..SourceTraits::default() }
     }
 
     /// Returns the destination's prefix as text. driftless records it, and refuses to continue if the prefix changes

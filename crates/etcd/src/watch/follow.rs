@@ -323,7 +323,7 @@ impl Follower {
         };
         let leases: BTreeSet<i64> = events.iter().filter_map(leased).collect();
         let ends = self.reader.leases.ends_within(&leases, self.timing().limits.rewatch()).await?;
-        let (now, at) = (Instant::now(), wall_clock());
+        let (now, mut at) = (Instant::now(), wall_clock());
         for (lease, ends) in &ends {
             self.refresh.due.delivered(*lease, *ends, now, at);
         }
@@ -342,6 +342,8 @@ impl Follower {
             let whole = events.peek().and_then(|next| next.kv.as_ref()).is_none_or(|next| next.mod_revision > revision);
             if whole {
                 self.current_batch().await.resume_at(position::position(revision));
+                // A backlog arrives at once. Each revision needs a time of its own, so that `--at` can end between two.
+                at = wall_clock().max(at + 1);
             }
             if self.is_full() {
                 self.send_batch().await?;
