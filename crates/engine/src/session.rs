@@ -66,6 +66,12 @@ pub(crate) async fn run(
     };
     let result = match pipeline.unless_stopped(Box::pin(phases)).await {
         Ok(hold) => {
+            // With a far destination it takes a while until the next session holds. Readiness must not wait for that.
+            let reason = Some(Reason::Problem(format!("the brake has tripped, because {}", hold.damage)));
+            pipeline
+                .status
+                .update(|status| (status.phase, status.consistent, status.reason) = (Phase::Starting, false, reason));
+            pipeline.status.forget_lag();
             *tripped = Some(hold);
             claimed.drain().await
         }

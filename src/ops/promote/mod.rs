@@ -210,7 +210,8 @@ async fn observe(
         receipt.refusals.extend(earlier.refusal.clone());
     }
     if route.is_cluster() {
-        receipt.refusals.extend(receipt.contents.refusals());
+        let remedy = |why| format!("{why}; if it was whole earlier, `--at TIME` brings that state back");
+        receipt.refusals.extend(receipt.contents.refusals().into_iter().map(remedy));
         check_filters(&slices[0], &mut receipt);
     }
     for Finding { level, what, advice } in review.findings.into_iter().filter(|finding| finding.level != Level::Note) {
