@@ -18,7 +18,7 @@ fn parse(text: &str) -> Result<Config, String> {
 }
 
 fn assert_checked(site: &Site) {
-    let found = site.run("check", &[]);
+    let found = site.run("check", &["-v"]);
     assert_eq!(found.code, Some(0), "{}{}", found.stdout, found.stderr);
 }
 

@@ -96,7 +96,9 @@ fn a_generated_column_must_also_be_generated_at_the_destination() {
     let refused = site.run("clone", &[]);
     assert_eq!(refused.code, Some(2), "{}", refused.stderr);
     assert!(refused.stderr.contains("\"b\" as an ordinary column"), "{}", refused.stderr);
-    assert!(site.run("check", &[]).stdout.contains("add column \"b\" integer generated always as ((a * 2)) stored"));
+    assert!(
+        site.run("check", &["-v"]).stdout.contains("add column \"b\" integer generated always as ((a * 2)) stored")
+    );
 
     sink.run("alter table t drop column b, add column b int generated always as (a * 2) stored");
     site.done("clone", &[]);
@@ -115,7 +117,7 @@ fn objects_that_are_not_copied_are_listed() {
     site.done("clone", &[]);
     sink.run("alter table t add own int");
     let verdict = site.done("verify", &[]);
-    let checked = site.run("check", &[]).stdout;
+    let checked = site.run("check", &["-v"]).stdout;
     for what in ["1 large objects", "materialized view public.m", "public.free", "column \"own\" of table public.t"] {
         let named = verdict["unseen"].as_array().unwrap().iter().any(|one| one.as_str().unwrap().contains(what));
         assert!(named && checked.contains(what), "{what}: {verdict} {checked}");

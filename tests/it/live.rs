@@ -98,7 +98,7 @@ fn no_command_or_setting_overwrites_a_promoted_copy() {
     let site = Site::new("live-promoted", &yaml);
     for setting in ["snapshot: diff\n", "force: true\nprune: true\n"] {
         site.configure(&format!("{yaml}{setting}"));
-        let checked = site.run("check", &[]);
+        let checked = site.run("check", &["-v"]);
         assert!(checked.code == Some(1) && checked.stdout.contains("auth server promoted"), "{}", checked.stdout);
         for (verb, options) in [("run", &[][..]), ("clone", &[]), ("clone", &["--takeover"]), ("verify", &["--repair"])]
         {

@@ -44,7 +44,7 @@ fn recordings_go_from_a_folder_through_s3_into_a_folder() {
     write(&first.join("multi/7/unfinished/1.part"), b"half of it");
     symlink("/etc/passwd", first.join("link.tar")).unwrap();
     let there = site("there", &pipeline("recordings", &uri(&first), &s3.uri("copy/records")), &[]);
-    let said = there.run("check", &[]).stdout;
+    let said = there.run("check", &["-v"]).stdout;
     assert!(said.contains("the source has 5 objects; the replica lacks 4 of them, with 17.1 MiB"), "{said}");
     assert!(said.contains("`run` creates the bucket") && said.contains("unusable names: link.tar"), "{said}");
     assert_eq!(there.run("verify", &[]).code, Some(4));
@@ -204,7 +204,7 @@ fn check_names_what_run_refuses() {
         (s3.uri("source"), "file:///etc/passwd/copy".to_owned(), &[], "/etc/passwd/copy"),
     ] {
         let site = site("refused", &pipeline("recordings", &from, &to), more);
-        let (checked, ran) = (site.run("check", &[]), site.run("run", &[]));
+        let (checked, ran) = (site.run("check", &["-v"]), site.run("run", &[]));
         assert!(checked.code == Some(1) && checked.stdout.contains(why), "{why}: {}", checked.stdout);
         assert!(
             ran.code == Some(2) && ran.stderr.contains(why) && !site.log().contains("planted"),

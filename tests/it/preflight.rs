@@ -225,7 +225,7 @@ fn missing_schema_objects_are_reported_until_the_schema_is_loaded() {
     );
     let lacks = "1 foreign key (public.child.child_p_fkey), 1 function (public.f()), 1 partitioned table (public.parts), \
                  1 trigger (public.child.touched), 1 view (public.seen)";
-    let checked = site.run("check", &[]);
+    let checked = site.run("check", &["-v"]);
     assert!(checked.code == Some(0) && checked.stdout.contains(lacks), "{}", said(&checked));
     let cloned = site.run("clone", &[]);
     assert!(cloned.code == Some(0) && cloned.stderr.contains(lacks), "{}", said(&cloned));
@@ -233,7 +233,7 @@ fn missing_schema_objects_are_reported_until_the_schema_is_loaded() {
     let whole = PgDb::empty(pg::secondary(), "lacks_nothing");
     load_schema(source.server, &source, &whole);
     site.configure(&yaml("lacks_nothing", &source, &whole));
-    let checked = site.run("check", &[]);
+    let checked = site.run("check", &["-v"]);
     assert!(checked.code == Some(0) && !checked.stdout.contains("destination lacks"), "{}", said(&checked));
     site.done("clone", &[]);
     assert_eq!(whole.run("select (select count(*) from seen) + (select count(*) from part_1)"), "2");
@@ -243,14 +243,14 @@ fn missing_schema_objects_are_reported_until_the_schema_is_loaded() {
     source.run(later);
     whole.run("alter table child alter p set not null");
     let loosen = "alter table \"public\".\"child\" alter column \"p\" drop not null";
-    let checked = site.run("check", &[]);
+    let checked = site.run("check", &["-v"]);
     assert!(
         checked.code == Some(0) && [later, loosen].iter().all(|fix| checked.stdout.contains(fix)),
         "{}",
         said(&checked)
     );
     whole.run(&format!("{later}; {loosen}"));
-    let checked = site.run("check", &[]);
+    let checked = site.run("check", &["-v"]);
     assert!(checked.code == Some(0) && !checked.stdout.contains("public.child"), "{}", said(&checked));
     drop(sink);
 }
@@ -306,7 +306,7 @@ fn bytes_that_are_not_text_are_copied_or_their_row_is_named() {
 
     let sink = PgDb::empty(pg::secondary(), "ascii_refused");
     let site = Site::new("ascii-refused", &yaml("ascii_refused", &source, &sink));
-    let checked = site.run("check", &[]);
+    let checked = site.run("check", &["-v"]);
     assert!(checked.code == Some(0) && checked.stdout.contains("encoding is SQL_ASCII"), "{}", said(&checked));
     let refused = site.run("clone", &[]);
     assert_eq!(refused.code, Some(1), "{}", refused.stderr);
@@ -341,7 +341,7 @@ fn a_wrong_clock_is_reported_before_anything_expires() {
     let sink = SqliteDb::at(folder.path().join("dst"));
     let yaml = format!("src: {}\ndst: {}\n", table(&service, "teleport", "clocked"), sink.yaml());
     let site = Site::new("clocked", &yaml);
-    assert!(!site.run("check", &[]).stdout.contains("clock is"));
+    assert!(!site.run("check", &["-v"]).stdout.contains("clock is"));
     service.advance(1200);
     for verb in ["check", "clone"] {
         let found = site.run(verb, &[]);

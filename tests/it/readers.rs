@@ -30,7 +30,7 @@ fn an_added_pipeline_keeps_the_slot_on_a_machine_without_state() {
     source.delete("/apps/foo");
 
     configure("", &["new", "old"]);
-    let refused = site.run("check", &[]);
+    let refused = site.run("check", &["-v"]);
     assert!(refused.code == Some(2) && refused.stderr.contains("`reader: old`"), "{}", refused.stderr);
     configure("reader: old\n", &["new", "old"]);
     run();

@@ -70,9 +70,9 @@ fn a_table_restored_by_other_tools_is_completed_and_followed() {
         assert_eq!(refused.code, Some(2), "{}", refused.stderr);
         assert!(refused.stderr.contains("already holds"), "{}", refused.stderr);
     }
-    assert_eq!(site.run("check", &[]).code, Some(1));
+    assert_eq!(site.run("check", &["-v"]).code, Some(1));
     site.configure(&format!("{yaml}snapshot: diff\n"));
-    let checked = site.run("check", &[]);
+    let checked = site.run("check", &["-v"]);
     assert_eq!(checked.code, Some(0), "{}{}", checked.stdout, checked.stderr);
     assert!(checked.stdout.contains("removes what the source lacks"), "{}", checked.stdout);
     assert_eq!(written(&sink, before), [""; 0]);
@@ -213,7 +213,7 @@ fn a_copy_survives_when_another_cluster_replaces_its_source() {
     for (held, why) in begun {
         std::fs::remove_dir_all(&place).unwrap();
         SqliteDb::create(&place, held);
-        let checked = site.run("check", &[]);
+        let checked = site.run("check", &["-v"]);
         assert!(checked.code == Some(1) && checked.stdout.contains(why), "{}{}", checked.stdout, checked.stderr);
         // For the other two, `run` holds; see `disasters.rs`.
         let run = why.contains("another").then_some(("run", &[][..]));
@@ -232,7 +232,7 @@ fn a_copy_survives_when_another_cluster_replaces_its_source() {
     let running = site.start("run", &[]);
     crate::brake::held(&site);
     assert_same(&copied, &sink.dump(now_us()));
-    crate::promote::assert_says(&site.run("check", &[]), 1, &["the brake holds"]);
+    crate::promote::assert_says(&site.run("check", &["-v"]), 1, &["the brake holds"]);
     site.done("resume", &[]);
     site.until_caught_up(PATIENCE);
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));

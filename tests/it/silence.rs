@@ -134,7 +134,7 @@ fn status_names_the_session_that_blocks_the_destination() {
         .until("the status names the session", PATIENCE, |status| status["reason"].as_str().unwrap().contains(&waits));
     assert!(status["reason"].as_str().unwrap().contains("1 change was received"), "{status}");
     site.wait("the log names the session", PATIENCE, || site.log().contains(&format!("still {waits}")));
-    let checked = site.run("check", &[]);
+    let checked = site.run("check", &["-v"]);
     assert!(checked.code == Some(1) && checked.stdout.contains(&holder_named), "{}", checked.stdout);
     writeln!(input, "rollback;").unwrap();
     drop(input);

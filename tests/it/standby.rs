@@ -45,7 +45,7 @@ fn host_authority(key: &str, rotation: &Value) -> Item {
 
 #[track_caller]
 fn assert_unfit(site: &Site, texts: &[&str]) {
-    assert_says(&site.run("check", &[]), 1, texts);
+    assert_says(&site.run("check", &["-v"]), 1, texts);
     assert_says(&site.run("promote", &["--dry-run"]), 2, texts);
 }
 
@@ -64,7 +64,7 @@ fn a_standby_that_would_reset_settings_or_shorten_retention_is_found() {
         ),
     ];
     let (site, ..) = cloned("unfit", &settings, &format!("{STANDBY}journal: {{ key: {} }}\n", "ab".repeat(32)));
-    assert_says(&site.run("check", &[]), 0, &["the standby is not checked"]);
+    assert_says(&site.run("check", &["-v"]), 0, &["the standby is not checked"]);
     configure(&site, "audit_events_uri: 'postgresql://b/audit'", "cluster_name: other");
     assert_unfit(
         &site,
@@ -80,7 +80,7 @@ fn a_standby_that_would_reset_settings_or_shorten_retention_is_found() {
     let service = "authentication: {second_factor: webauthn, webauthn: {rp_id: example.com}, require_session_mfa: yes}, \
         session_recording: node-sync, tokens: ['node:planted-token']";
     configure(&site, "audit_events_uri: 'dynamodb://events', retention_period: 7y", service);
-    assert_says(&site.run("check", &[]), 0, &["nothing wrong"]);
+    assert_says(&site.run("check", &["-v"]), 0, &["nothing wrong"]);
     std::fs::write(site.folder().join("standby.yaml"), "teleport: {storage: {type: dynamodb, table_name: t}}").unwrap();
     assert_says(&site.run("promote", &[]), 2, &["would not find the cluster state", "--force"]);
     site.done("promote", &["--force"]);
@@ -162,7 +162,7 @@ fn the_receipt_has_the_steps_for_a_rotation_and_a_change_freeze() {
         role("access", "assistant", "create"),
     ];
     let (site, ..) = cloned("steps", &more, "");
-    assert_says(&site.run("check", &[]), 0, &["host authority is in phase update_clients"]);
+    assert_says(&site.run("check", &["-v"]), 0, &["host authority is in phase update_clients"]);
     let done = site.run("promote", &["--source-lost", "--operator-role", "on-call"]);
     assert_says(&done, 0, &["--phase=rollback", "old auth servers and proxies", "Role on-call stays", "tctl rm"]);
     let locked: Vec<_> = done.stdout.split_whitespace().filter_map(|word| word.strip_prefix("--role=")).collect();
@@ -236,7 +236,7 @@ fn a_file_with_one_key_would_discard_what_tctl_has_set() {
     let audit = from_file("/cluster_configuration/audit", &json!({"audit_sessions_uri": "s3://tapes"}));
     let (site, ..) = cloned("dynamic", &[item("/authentication/preference/general", &dynamic), audit], STANDBY);
     configure(&site, "audit_sessions_uri: 's3://tapes'", "");
-    assert_says(&site.run("check", &[]), 0, &["keeps the recordings where the cluster does"]);
+    assert_says(&site.run("check", &["-v"]), 0, &["keeps the recordings where the cluster does"]);
     for (file, found) in [
         ("auth_service: {authentication: {type: local}}\n---\n", &["from webauthn", "from strict", "passwordless"][..]),
         ("clusterName: example.com\nteleportConfig: {teleport: {data_dir: /mnt}}", &["from webauthn", "no volume"]),
@@ -244,6 +244,6 @@ fn a_file_with_one_key_would_discard_what_tctl_has_set() {
         ("teleport: [", &["would not start"]),
     ] {
         std::fs::write(site.folder().join("standby.yaml"), file).unwrap();
-        assert_says(&site.run("check", &[]), 1, found);
+        assert_says(&site.run("check", &["-v"]), 1, found);
     }
 }

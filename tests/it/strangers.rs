@@ -150,7 +150,7 @@ fn a_second_unnamed_pipeline_does_not_take_the_copy_of_the_first() {
         assert!(refused.stderr.contains("a `name` of its own"), "{}", refused.stderr);
         assert!(!refused.stderr.contains("standing by"), "the refusal must come at once: {}", refused.stderr);
     }
-    let checked = second.run("check", &[]);
+    let checked = second.run("check", &["-v"]);
     assert!(checked.code == Some(1) && checked.stdout.contains(OTHER), "{}{}", checked.stdout, checked.stderr);
     assert_eq!(sink.run(ROWS), "1tenant 1,2tenant 1");
 }
@@ -297,7 +297,7 @@ fn a_resync_keeps_keys_of_another_stream_under_the_same_prefix() {
     let beside = prefix.trim_end_matches('/');
     sink.put(&format!("{beside}-billing/customer"), "1");
     let short = yaml("merged3", other).replace(&format!("{prefix:?}"), &format!("{beside:?}"));
-    let checked = Site::new("merged3-etcd", &short).run("check", &[]);
+    let checked = Site::new("merged3-etcd", &short).run("check", &["-v"]);
     assert!(checked.stdout.contains("1 keys that only begin with the same characters"), "{}", checked.stdout);
 }
 

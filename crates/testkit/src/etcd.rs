@@ -755,9 +755,9 @@ fn pump(mut from: &TcpStream, mut to: &TcpStream, sky: &Sky, is_client: bool) {
         if is_client {
             sky.asked(&bytes[..count]);
         }
-        // A silent proxy also holds back the end of a connection.
         let delay = *sky.delay.lock().unwrap();
         std::thread::sleep(delay);
+        // A silent proxy also holds back the end of a connection.
         if sky.after_silence() == Weather::Cut || count == 0 || to.write_all(&bytes[..count]).is_err() {
             return close(from, to);
         }

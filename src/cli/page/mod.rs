@@ -90,7 +90,7 @@ fn headline(pipelines: &[PipelineInfo<'_>], now: Micros) -> Headline {
     }
     if let Some(Status { name, .. }) = find(&|status| status.phase == Phase::Held) {
         let what = format!("The brake keeps a disaster from the replica of {name}. Your two choices are below.");
-        return made("bad", "You must decide", "Held", what);
+        return made("bad", "Your choice", "Held", what);
     }
     if let Some(Status { name, .. }) = find(&|status| status.phase == Phase::Gap || status.difference.is_some()) {
         let what = format!("The replica of {name} differs from its source. Do not fail over to it before its resync.");

@@ -25,7 +25,7 @@ fn entry(number: usize) -> String {
 fn overwritten_deleted_and_forged_objects_of_a_locked_bucket_change_nothing() {
     let s3 = locked();
     let case = Case::new("attacked", "sqlite", Some(s3.uri("locked")), "");
-    assert!(!case.site.run("check", &[]).stdout.contains("retention"));
+    assert!(!case.site.run("check", &["-v"]).stdout.contains("retention"));
     assert!(case.start().stop(PATIENCE).success());
     let names = s3.versions("locked");
     let next = names.iter().filter(|name| name.starts_with("log/")).count() + 1;

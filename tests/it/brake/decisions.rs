@@ -152,20 +152,3 @@ fn a_resync_of_a_large_class_is_judged_by_a_sample() {
         assert_eq!(matches!(brake.judge_resync(&removed), Some(Damage::Deletions { of: 29_000..31_000, .. })), trips);
     }
 }
-
-#[test]
-#[ignore = "make test-long"]
-fn the_moment_before_a_wipe_has_the_good_changes_that_arrived_together_with_it() {
-    let (case, running) = Case::start("backlog", ["etcd", "sqlite"], "");
-    running.kill();
-    case.source.set("/roles/good", "planted-role");
-    case.wipe();
-    let _running = case.site.start("run", &[]);
-    held(&case.site);
-    let preview = || event(&case.site.run("promote", &["--dry-run", "--source-lost", "--json"]), "receipt");
-    case.site.wait("the journal has the wipe", PATIENCE, || !preview()["held"]["deletes"]["authorities"].is_null());
-    let promoted =
-        receipt(&case.site.run("promote", &["--at", preview()["held"]["before"].as_str().unwrap(), "--json"]));
-    assert!(case.sink.keys("/roles/").contains("/roles/good") && case.users() == 12, "{}", case.site.log());
-    assert_eq!(promoted["data_at_risk_estimated"], true);
-}

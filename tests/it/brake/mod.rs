@@ -467,3 +467,20 @@ fn a_rewind_keeps_foreign_items_unless_told_to_prune() {
         assert_same(&if prune { case.source.dump(now_us()) } else { before }, &case.sink.dump(now_us()));
     }
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn the_moment_before_a_wipe_has_the_good_changes_that_arrived_together_with_it() {
+    let (case, running) = Case::start("backlog", ["etcd", "sqlite"], "");
+    running.kill();
+    case.source.set("/roles/good", "planted-role");
+    case.wipe();
+    let _running = case.site.start("run", &[]);
+    held(&case.site);
+    let preview = || event(&case.site.run("promote", &["--dry-run", "--source-lost", "--json"]), "receipt");
+    case.site.wait("the journal has the wipe", PATIENCE, || !preview()["held"]["deletes"]["authorities"].is_null());
+    let promoted =
+        receipt(&case.site.run("promote", &["--at", preview()["held"]["before"].as_str().unwrap(), "--json"]));
+    assert!(case.sink.keys("/roles/").contains("/roles/good") && case.users() == 12, "{}", case.site.log());
+    assert_eq!(promoted["data_at_risk_estimated"], true);
+}

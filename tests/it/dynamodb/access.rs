@@ -83,7 +83,7 @@ fn a_profile_takes_precedence_over_credentials_in_the_environment() {
         asked += 1;
     }
     assert!(asked > 0, "{}", site.log());
-    let checked = site.run("check", &[]);
+    let checked = site.run("check", &["-v"]);
     assert!(
         checked.stdout.contains("`region` is not set") && checked.stdout.contains("eu-west-1"),
         "{}",
@@ -182,7 +182,7 @@ fn a_configured_region_needs_no_request_to_instance_metadata() {
     let place = format!("AWS_EC2_METADATA_SERVICE_ENDPOINT=http://127.0.0.1:{metadata}");
     let keys = format!(", endpoint: 'http://127.0.0.1:{port}', region: eu-west-1");
     let words = [ANOTHERS[0], ANOTHERS[1], &place, "AWS_EC2_METADATA_DISABLED=false", "env", "-u", "AWS_REGION"];
-    let checked = site("metadata", &keys, &words).run("check", &[]);
+    let checked = site("metadata", &keys, &words).run("check", &["-v"]);
     assert!(checked.stdout.contains("AWS does not allow this"), "{}{}", checked.stdout, checked.stderr);
     assert!(heard.try_iter().next().is_none(), "{}", checked.stderr);
 }

@@ -81,7 +81,7 @@ fn new_tables_match_teleports_and_existing_tables_stay_unchanged() {
     let there = server().call("describe_table", &serde_json::json!({"TableName": back.table}))["Table"].clone();
     assert!(there["StreamSpecification"].is_null(), "{there}");
     assert_exact(&source.dump(now_us()), &back.dump(now_us()));
-    let checked = site("checked", &back.yaml(), &DynamoDb::absent("nowhere").yaml()).run("check", &[]);
+    let checked = site("checked", &back.yaml(), &DynamoDb::absent("nowhere").yaml()).run("check", &["-v"]);
     assert_eq!(checked.code, Some(1), "`check` must fail where `run` refuses: {}{}", checked.stdout, checked.stderr);
     for said in ["do not expire", "write units", "does not exist yet; `run` and", "it has no stream"] {
         assert!(checked.stdout.contains(said), "{said}: {}", checked.stdout);
@@ -176,7 +176,7 @@ fn leaves_out_what_is_too_large(name: &str, dst: &str, holds: &dyn Fn(&str) -> b
         "insert into kv (key, modified, expires, value) values ('/for/ever', 1, '9999-12-31 23:59:59+00:00', 'x')",
     );
     let site = site(name, &source.yaml(), dst);
-    let checked = site.run("check", &[]);
+    let checked = site.run("check", &["-v"]);
     assert_eq!(checked.code, Some(0), "{}{}", checked.stdout, checked.stderr);
     assert!(checked.stdout.contains("1 items are larger than the destination takes"), "{}", checked.stdout);
     assert!(checked.stdout.contains("/zz/… #") && !checked.stdout.contains("planted"), "{}", checked.stdout);
@@ -231,7 +231,7 @@ fn missing_or_unreachable_tables_are_errors_and_are_not_created() {
     let failed = route.run("clone", &[]);
     assert_eq!(failed.code, Some(2), "{}", failed.stderr);
     assert!(failed.stderr.contains("the table does not exist; check `table_name`"), "{}", failed.stderr);
-    assert_eq!(route.run("check", &[]).code, Some(1));
+    assert_eq!(route.run("check", &["-v"]).code, Some(1));
     assert!(server().try_call("describe_table", &serde_json::json!({"TableName": absent.table})).is_err());
 
     let empty = DynamoDb::create("empty", &[]);
@@ -258,7 +258,7 @@ fn a_replica_of_the_same_global_table_is_refused_as_destination() {
         assert_eq!(ended.code, Some(2), "{}", ended.stderr);
         assert!(ended.stderr.contains("`src` and `dst` are replicas of one global table"), "{}", ended.stderr);
     }
-    let checked = refused.run("check", &[]);
+    let checked = refused.run("check", &["-v"]);
     assert!(checked.stdout.contains("choose a table for `dst` that is not one of these"), "{}", checked.stdout);
     assert_eq!(there.items(&source.table).len(), 1, "nothing was written");
     // Another table in that region is a valid destination.

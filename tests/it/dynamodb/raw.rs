@@ -105,7 +105,7 @@ fn expired_items_are_ignored_and_never_copied() {
     server().call("update_time_to_live", &json!({"TableName": to, "TimeToLiveSpecification": off}));
     let checked = site.run("check", &["--json"]);
     assert!(checked.stdout.contains("items expire by attribute `Expires` in the source"), "{}", checked.stdout);
-    let back = self::site("expiry-back", &to, &from).run("check", &[]);
+    let back = self::site("expiry-back", &to, &from).run("check", &["-v"]);
     assert!(back.stdout.contains("but not in the source, so they would vanish"), "{}", back.stdout);
 }
 

@@ -104,7 +104,7 @@ fn manage_stream_enables_a_missing_stream() {
     assert_eq!(refused.code, Some(2), "{}", refused.stderr);
     assert!(refused.stderr.contains("manage: { stream: true }"), "{}", refused.stderr);
     let site = Site::new("dynamodb-stream-managed", &format!("{yaml}manage: {{ stream: true }}\n"));
-    assert!(site.run("check", &[]).stdout.contains("`run` turns on a stream"));
+    assert!(site.run("check", &["-v"]).stdout.contains("`run` turns on a stream"));
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     source.put("/b", b"1", None);
@@ -172,7 +172,7 @@ fn a_stream_without_new_images_is_refused() {
         assert_eq!(refused.code, Some(2), "{}", refused.stderr);
         let said = format!("is of type {view}, which lacks the new state of items");
         assert!(refused.stderr.contains(&said), "{}", refused.stderr);
-        let checked = site.run("check", &[]);
+        let checked = site.run("check", &["-v"]);
         assert!(checked.code == Some(1) && checked.stdout.contains(&said), "{}", checked.stdout);
     }
 }

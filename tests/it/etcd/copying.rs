@@ -55,7 +55,7 @@ fn a_wrong_prefix_and_a_missing_server_are_errors_and_create_nothing() {
     let failed = site.run("clone", &[]);
     assert_eq!(failed.code, Some(2), "{}", failed.stderr);
     assert!(failed.stderr.contains("there are none"), "{}", failed.stderr);
-    let checked = site.run("check", &[]);
+    let checked = site.run("check", &["-v"]);
     assert_eq!(checked.code, Some(1), "{}{}", checked.stdout, checked.stderr);
     assert!(format!("{}{}", checked.stdout, checked.stderr).contains("there is no key under"), "{}", checked.stdout);
     let empty = EtcdDb::empty(etcd::source(), "wrong").yaml().replace("type: etcd", "type: etcd, layout: raw");
@@ -64,7 +64,7 @@ fn a_wrong_prefix_and_a_missing_server_are_errors_and_create_nothing() {
     assert_eq!(copied.code, Some(0), "{}", copied.stderr);
     assert!(copied.stderr.contains("there is no key under the prefix"), "{}", copied.stderr);
     site.configure(&yaml("{ type: etcd, peers: ['http://127.0.0.1:1'], prefix: /t/ }"));
-    let checked = site.run("check", &[]);
+    let checked = site.run("check", &["-v"]);
     assert_eq!(checked.code, Some(1), "{}", checked.stderr);
     let said = format!("{}{}", checked.stdout, checked.stderr);
     assert!(said.contains("connect to etcd at 127.0.0.1:1"), "{said}");

@@ -161,7 +161,7 @@ fn a_backend_is_followed_into_etcd_and_expired_keys_stay_gone() {
     let status = site.status();
     assert_eq!((status["consistent"].as_bool(), status["state"].as_str()), (Some(true), Some("following")), "{status}");
     assert!(program.stop(PATIENCE).success(), "{}", site.log());
-    let checked = site.run("check", &[]);
+    let checked = site.run("check", &["-v"]);
     assert_eq!(checked.code, Some(0), "{}{}", checked.stdout, checked.stderr);
 }
 
@@ -387,7 +387,7 @@ fn check_reports_missing_permissions_and_limits_without_writing() {
         ),
     );
     let said = |code: i32| {
-        let checked = site.run("check", &[]);
+        let checked = site.run("check", &["-v"]);
         let said = format!("{}{}", checked.stdout, checked.stderr);
         assert_eq!(checked.code, Some(code), "{said}");
         said

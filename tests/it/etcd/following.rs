@@ -574,7 +574,7 @@ fn check_warns_when_a_copy_takes_longer_than_the_history_is_kept() {
     let yaml = source.yaml();
     let case = Case::with("unkept", source, &yaml, "journal: { enabled: false }\n");
     let warns = || {
-        let checked = case.site.run("check", &[]);
+        let checked = case.site.run("check", &["-v"]);
         checked.stdout.contains("the cluster keeps only the last")
             || checked.stderr.contains("the cluster keeps only the last")
     };

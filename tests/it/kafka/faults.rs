@@ -103,7 +103,7 @@ fn a_topic_that_has_lost_records_empties_no_copy_and_is_filled_again() {
     chain.applier.wait("all partitions wait", PATIENCE, || streams(&chain.applier).iter().all(waits));
     assert_same(&before, &chain.sink.dump(now_us()));
     assert_refused(&chain.capture.run("run", &[]), 2, "set the policy to `compact`");
-    assert_refused(&chain.capture.run("check", &[]), 1, "set the policy to `compact`");
+    assert_refused(&chain.capture.run("check", &["-v"]), 1, "set the policy to `compact`");
 
     broker.configure(&chain.topic, &[("cleanup.policy", "compact")]);
     let _capture = chain.capture.start("run", &[]);
@@ -131,7 +131,7 @@ fn more_partitions_are_refused_and_keys_stay_where_they_are() {
     chain.until_equal();
     assert!(broker.records(&chain.topic).iter().all(|record| record.partition < 3));
     for site in [&chain.capture, &chain.applier] {
-        assert_refused(&site.run("check", &[]), 0, warning);
+        assert_refused(&site.run("check", &["-v"]), 0, warning);
     }
     assert!(applier.stop(PATIENCE).success() && capture.stop(PATIENCE).success());
 
@@ -140,7 +140,7 @@ fn more_partitions_are_refused_and_keys_stay_where_they_are() {
     let capture = site(&chain.topic, &chain.source.yaml_by(pg::primary().port), &more, "");
     for site in [capture, site("apply", &more, &chain.sink.yaml(), "")] {
         assert_refused(&site.run("run", &["--takeover"]), 2, refusal);
-        assert_refused(&site.run("check", &[]), 1, refusal);
+        assert_refused(&site.run("check", &["-v"]), 1, refusal);
     }
     figure(
         "10.4",

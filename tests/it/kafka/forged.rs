@@ -93,7 +93,7 @@ fn forged_moved_and_replayed_records_are_counted_and_reach_no_replica() {
         chain.until_equal();
         for site in [&chain.capture, &chain.applier] {
             assert_refused(&site.run("verify", &[]), 0, "");
-            assert_eq!(site.run("check", &[]).stdout.matches("has no `key`").count(), usize::from(key.is_empty()));
+            assert_eq!(site.run("check", &["-v"]).stdout.matches("has no `key`").count(), usize::from(key.is_empty()));
             assert!(gaps(site) == 0 && !site.log().contains("planted"), "{}", site.log());
         }
         assert!(!chain.capture.log().contains("another program has written"), "{}", chain.capture.log());
@@ -201,7 +201,7 @@ fn a_wrong_or_missing_key_is_refused_and_not_taken_for_an_empty_topic() {
         let capture = site(&chain.topic, &chain.source.yaml_by(pg::primary().port), &side, "");
         let applier = site("apply", &side, &chain.sink.yaml(), "");
         for site in [&capture, &applier] {
-            assert_refused(&site.run("check", &[]), 1, "use the `key`");
+            assert_refused(&site.run("check", &["-v"]), 1, "use the `key`");
             assert_refused(&site.run("verify", &[]), 2, "use the `key`");
             let _running = site.start("run", &["--takeover"]);
             site.wait("`run` names the key", PATIENCE, || site.log().contains("use the `key`"));

@@ -84,7 +84,7 @@ impl Chain {
 #[test]
 fn a_cluster_goes_through_a_topic_in_debeziums_envelope() {
     let chain = Chain::new("envelope");
-    let checked = chain.capture.run("check", &[]);
+    let checked = chain.capture.run("check", &["-v"]);
     assert!(checked.code == Some(0) && checked.stdout.contains("creates topic"), "{}", checked.stdout);
     let (capture, applier) = chain.start();
     let changes: [&dyn Fn(); 3] = [

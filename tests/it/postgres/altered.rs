@@ -309,7 +309,7 @@ fn a_table_that_loses_its_key_leaves_the_publication() {
     // No program is running that could remove the table from the publication.
     source.run("alter table t drop constraint t_pkey");
     assert!(update().is_err());
-    let found = site.run("check", &[]);
+    let found = site.run("check", &["-v"]);
     assert!(found.code == Some(1) && found.stdout.contains("updates and deletes fail now"), "{}", found.stdout);
     let statement = found.stdout.lines().find(|line| line.trim().starts_with("alter publication")).unwrap();
     source.run(statement);

@@ -12,7 +12,7 @@ fn a_missing_destination_database_is_created_as_teleport_does() {
     let sink = PgDb { server: pg::secondary(), name: format!("unmade_{}", std::process::id()) };
     let dst = sink.yaml_by(sink.server.port);
     let site = Site::new("unmade", &format!("src: {}\ndst: {dst}\n", source.yaml()));
-    let checked = site.run("check", &[]);
+    let checked = site.run("check", &["-v"]);
     assert_eq!(checked.code, Some(0), "{}", checked.stdout);
     assert!(checked.stdout.contains("`run` and `clone` create it"), "{}", checked.stdout);
     site.done("clone", &[]);
@@ -42,7 +42,7 @@ fn a_table_excluded_by_a_pattern_is_not_copied() {
         site.configure(&format!("src: {src}\ndst: {dst}\n"));
     };
     configure("'public.*'");
-    let checked = site.run("check", &[]).stdout;
+    let checked = site.run("check", &["-v"]).stdout;
     assert!(checked.contains("add \"!public.left_out\" to `tables`"), "{checked}");
     configure("'public.*', '!public.left_out'");
     site.done("clone", &[]);

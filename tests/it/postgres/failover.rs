@@ -45,7 +45,8 @@ fn streams_from_and_to_a_server_survive_its_failover() {
     let (writer, mut writes) = follow("fo-writes", &source.yaml(), &either([primary, &standby], &written.name));
 
     let src = format!("{{ type: postgresql, conn_string: {:?} }}", standby.url(&read.name));
-    let found = Site::new("fo-away", &format!("name: fo-away\nsrc: {src}\ndst: {}\n", copy.yaml())).run("check", &[]);
+    let found =
+        Site::new("fo-away", &format!("name: fo-away\nsrc: {src}\ndst: {}\n", copy.yaml())).run("check", &["-v"]);
     assert!(found.code == Some(1) && found.stdout.contains("is a standby"), "{}{}", found.stdout, found.stderr);
 
     // The standby has the state of both streams, but receives nothing after that.
@@ -83,7 +84,7 @@ fn streams_from_and_to_a_server_survive_its_failover() {
     // The new timeline is still a sign when its WAL has passed the replica's position.
     standby.psql("postgres", "select pg_switch_wal()");
     standby.psql("postgres", "create table later ()");
-    crate::promote::assert_says(&reader.run("check", &[]), 1, &["it left timeline 1"]);
+    crate::promote::assert_says(&reader.run("check", &["-v"]), 1, &["it left timeline 1"]);
     reader.done("resume", &[]);
     reader.until("the missing slot is a gap", PATIENCE, |status| status["gaps"].as_u64() > Some(0));
     reader.until_caught_up(PATIENCE);
@@ -171,7 +172,7 @@ fn a_frozen_process_loses_its_slot_but_a_foreign_reader_keeps_it() {
     second.until("the status names the program that reads the slot", PATIENCE, |status| {
         status["reason"].as_str().is_some_and(|reason| reason.contains("\"pg_recvlogical\" reads the slot now"))
     });
-    let found = second.run("check", &[]);
+    let found = second.run("check", &["-v"]);
     assert!(found.stdout.contains("pg_terminate_backend") && !found.stdout.contains("drop"), "{}", found.stdout);
     stranger.kill().unwrap();
     stranger.wait().unwrap();

@@ -90,7 +90,7 @@ fn an_index_whose_build_failed_is_not_enforced() {
             sink.url()
         ),
     );
-    assert!(site.run("check", &[]).stdout.contains("u_mail"));
+    assert!(site.run("check", &["-v"]).stdout.contains("u_mail"));
     let cloned = site.run("clone", &[]);
     assert_eq!((cloned.code, sink.run("select * from u order by id").as_str()), (Some(0), "1|a\n2|a"));
     assert!(cloned.stderr.contains("u_mail"), "{}", cloned.stderr);

@@ -70,7 +70,7 @@ fn route(name: &str, middle: impl FnOnce(&'static Dynamo) -> Side) {
 }
 
 fn checked(site: &Site) {
-    let found = site.run("check", &[]);
+    let found = site.run("check", &["-v"]);
     assert_eq!(found.code, Some(0), "{}{}", found.stdout, found.stderr);
 }
 
