@@ -16,7 +16,7 @@ COLUMNS, ROWS, HEIGHT = 92, 24, 20
 
 
 def save(name, width, height, style, parts):
-    head = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" xml:space="preserve">'
+    head = f'<svg xmlns="http://www.w3.org/2000/svg" width="1280" viewBox="0 0 {width} {height}" xml:space="preserve">'
     (IMAGES / name).write_text("\n".join([head, f"<style>{style}</style>", *parts, "</svg>\n"]))
 
 

@@ -493,7 +493,7 @@ fn the_configuration_may_be_named_anywhere_and_the_output_is_short() {
     assert_says(&run("--help"), 0, &["Set up:", "Run:", "Recover:", "Inspect:", "/etc/driftless/clone.yaml"]);
     assert!(run("--help").stdout.lines().all(|line| line.chars().count() <= 80));
 
-    let dst = "{ type: postgresql, conn_string: 'postgresql://db.invalid/x?sslmode=verify-full&sslrootcert=system' }";
+    let dst = "{ type: postgresql, conn_string: 'postgresql://u@db.invalid/x?sslmode=verify-full&sslrootcert=system' }";
     site.configure(&format!("src: {src}\ndst: {dst}"));
     assert_eq!(["check", "check -v"].map(|verb| site.run(verb, &[]).stdout.contains("note:")), [false, true]);
     assert!(!site.run("check -v", &[]).stdout.contains("is encrypted"));
@@ -509,4 +509,19 @@ fn the_demo_brings_its_cluster_back() {
     crate::promote::assert_says(&site.run_alone("demo", &["--keep", "a b"]), 0, &story);
     let replica = crate::prove::sides::Side::sqlite(&site.folder().join("a b/region-b"), None);
     assert_eq!(["/roles/", "/web/users/", "/authorities/"].map(|prefix| replica.keys(prefix).len()), [3, 4, 2]);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn the_statements_that_check_prints_work_in_psql() {
+    use driftless_testkit::teleport::PgDb;
+    let source = PgDb::create(driftless_testkit::pg::own("paste", &["wal_level=replica"]), "paste", &[]);
+    let site =
+        Site::new("paste", &format!("src: {}\ndst: {{ type: sqlite, path: dst }}", source.yaml_by(source.server.port)));
+    let printed = site.run("check", &[]).stdout;
+    let statements: Vec<_> = printed.lines().filter(|line| line.starts_with("    alter ")).collect();
+    assert!(statements.len() >= 2, "{printed}");
+    for statement in statements {
+        assert!(source.psql().args(["-c", statement]).status().unwrap().success(), "{statement}");
+    }
 }

@@ -425,7 +425,7 @@ fn the_journal_and_the_status_of_another_source_are_refused() {
     site.configure(&yaml(&other, "restored"));
     let status = site.run("status", &[]);
     assert!(
-        status.code == Some(2) && status.stdout.contains("its pipeline copies sqlite"),
+        status.code == Some(2) && status.stdout.replace("\n ", "").contains("its pipeline copies sqlite"),
         "{}{}",
         status.stdout,
         status.stderr

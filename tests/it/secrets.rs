@@ -235,7 +235,7 @@ fn an_unusable_connection_string_is_never_repeated() {
         let postgresql = format!("{{ type: postgresql, conn_string: {conn_string:?} }}");
         for (src, dst) in [(&postgresql, &other), (&other, &postgresql)] {
             site.configure(&format!("name: {CANARY}\nsrc: {src}\ndst: {dst}\nforce: true"));
-            for verb in ["check", "status", "verify", "clone", "run", "drop-slot"] {
+            for verb in ["check -v", "status", "verify", "clone", "run", "drop-slot"] {
                 if verb == "drop-slot" && src == &other {
                     continue;
                 }

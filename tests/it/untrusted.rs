@@ -126,7 +126,7 @@ fn name_of_a_table_forges_no_line_and_controls_no_terminal() {
     assert!(program.stop(PATIENCE).success());
     sink.run(&format!("delete from {0}; alter table {0} add check (id < 2)", table("a")));
     source.run(&format!("insert into {} values (2); create table {} (no_key int)", table("a"), table("b")));
-    for verb in ["check", "verify", "run", "status"] {
+    for verb in ["check -v", "verify", "run", "status"] {
         let [text, json] =
             [&[][..], &["--json", "--log-format", "json"]].map(|options| output(&site, verb, options, &[]));
         assert!(verb == "status" || text.contains("FORGED"), "{verb}: {text}");

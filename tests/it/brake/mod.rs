@@ -474,13 +474,10 @@ fn the_moment_before_a_wipe_has_the_good_changes_that_arrived_together_with_it()
     let (case, running) = Case::start("backlog", ["etcd", "sqlite"], "");
     running.kill();
     case.source.set("/roles/good", "planted-role");
-    case.wipe();
+    (0..12).for_each(|n| case.source.unset(&user(n)));
     let _running = case.site.start("run", &[]);
-    held(&case.site);
-    let preview = || event(&case.site.run("promote", &["--dry-run", "--source-lost", "--json"]), "receipt");
-    case.site.wait("the journal has the wipe", PATIENCE, || !preview()["held"]["deletes"]["authorities"].is_null());
     let promoted =
-        receipt(&case.site.run("promote", &["--at", preview()["held"]["before"].as_str().unwrap(), "--json"]));
+        receipt(&case.site.run("promote", &["--at", held(&case.site)["before"].as_str().unwrap(), "--json"]));
     assert!(case.sink.keys("/roles/").contains("/roles/good") && case.users() == 12, "{}", case.site.log());
     assert_eq!(promoted["data_at_risk_estimated"], true);
 }
