@@ -96,7 +96,7 @@ impl Facts {
         if self.number("server_version_num") < 150_000 {
             return format!("connect as a superuser: before PostgreSQL 15 no other role may change {settings}");
         }
-        format!("grant set on parameter {settings} to {}", quoted(&self.role))
+        format!("grant set on parameter {settings} to {};", quoted(&self.role))
     }
 }
 

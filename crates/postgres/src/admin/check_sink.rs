@@ -33,7 +33,7 @@ pub(crate) async fn writable(client: &Client) -> Result<Finding> {
 /// may have created them.
 pub(crate) async fn checkpoint_schema(client: &Client, facts: &Facts) -> Result<Finding> {
     let role = quoted(&facts.role);
-    let use_it = format!("grant usage, create on schema driftless to {role}");
+    let use_it = format!("grant usage, create on schema driftless to {role};");
     if query_bool(client, "select pg_catalog.to_regnamespace('driftless') is null").await? {
         let may = "select pg_catalog.has_database_privilege(pg_catalog.current_database(), 'create')";
         return Ok(match query_bool(client, may).await? {
@@ -85,7 +85,7 @@ pub(crate) async fn parameters(client: &Client, facts: &Facts, layout: Layout) -
         return Ok(Finding::note("the server's log shows no parameters of driftless's statements"));
     }
     let fix = match facts.provider() {
-        Provider::SelfHosted => format!("alter role {} set log_parameter_max_length = 0", quoted(&facts.role)),
+        Provider::SelfHosted => format!("alter role {} set log_parameter_max_length = 0;", quoted(&facts.role)),
         Provider::Rds | Provider::Azure | Provider::Google => facts.how_to_set("log_parameter_max_length", "0", false),
     };
     let why = "the server logs the parameters of statements (log_statement, log_min_duration_statement or sampling)";
@@ -138,7 +138,7 @@ pub(crate) async fn replica_role(client: &Client, facts: &Facts) -> Result<Vec<F
         return Ok(findings);
     }
     let fix = match facts.provider() {
-        Provider::Rds => format!("grant rds_superuser to {}", quoted(&facts.role)),
+        Provider::Rds => format!("grant rds_superuser to {};", quoted(&facts.role)),
         Provider::SelfHosted | Provider::Azure | Provider::Google => facts.how_to_allow("session_replication_role"),
     };
     let sql = "select c.oid::regclass::text, t.tgname::text, t.tgisinternal from pg_catalog.pg_trigger t \
@@ -185,7 +185,7 @@ pub(crate) async fn rights(client: &Client, options: &Options, facts: &Facts) ->
                 format!("table {table}: the role may not write it"),
                 format!(
                     "grant usage on schema {} to {role}; grant select, insert, update, delete, truncate on {table} to \
-                     {role}",
+                     {role};",
                     quoted(&table.schema)
                 ),
             ));
@@ -199,7 +199,7 @@ pub(crate) async fn rights(client: &Client, options: &Options, facts: &Facts) ->
     if options.layout == Layout::Cluster && !query_bool(client, kv).await? && !query_bool(client, schema).await? {
         findings.push(Finding::error(
             "the role may not create table kv in the first schema of the search path",
-            format!("grant create on schema public to {role}"),
+            format!("grant create on schema public to {role};"),
         ));
     }
     if findings.is_empty() {
@@ -208,7 +208,7 @@ pub(crate) async fn rights(client: &Client, options: &Options, facts: &Facts) ->
     findings.extend(owners.iter().map(|owner| {
         Finding::warning(
             format!("role {owner:?} owns some tables, so driftless cannot add the source's new columns to them"),
-            format!("grant {} to {role}", quoted(owner)),
+            format!("grant {} to {role};", quoted(owner)),
         )
     }));
     Ok(findings)

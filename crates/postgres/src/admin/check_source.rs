@@ -18,8 +18,8 @@ use crate::shape::Shape;
 pub(crate) async fn replication_right(endpoint: &Endpoint, facts: &Facts) -> Finding {
     let role = quoted(&facts.role);
     let fix = match facts.provider() {
-        Provider::Rds => format!("grant rds_replication to {role}"),
-        Provider::SelfHosted | Provider::Azure | Provider::Google => format!("alter role {role} replication"),
+        Provider::Rds => format!("grant rds_replication to {role};"),
+        Provider::SelfHosted | Provider::Azure | Provider::Google => format!("alter role {role} replication;"),
     };
     let pooled = |error: &Error| error.to_string().contains("08P01");
     match endpoint.replication().await {
@@ -47,11 +47,11 @@ pub(crate) async fn slot(
             true => Finding::note(format!("replication slot {name} does not exist yet and will be created")),
             false => Finding::error(
                 format!("replication slot {name} does not exist, and manage.slot is off"),
-                slot::statement(&name),
+                slot::statement(&name) + ";",
             ),
         }]);
     };
-    let drop = format!("select pg_drop_replication_slot('{name}')");
+    let drop = format!("select pg_drop_replication_slot('{name}');");
     let refusal = snapshot_position::refuse_foreign(&state, &name, &endpoint.info().dbname, endpoint);
     let mut findings = vec![match (refusal, state.why_unreadable()) {
         // Never advise to drop this slot: another pipeline may use it, or this pipeline may still need it.
@@ -107,7 +107,7 @@ pub(crate) async fn tables(client: &Client, options: &Options) -> Result<Vec<Fin
     let rights = rights(client, &wanted).await?;
     findings.extend(rights.iter().filter(|r| !r.select).map(|Rights { table, .. }| {
         let schema = quoted(&table.schema);
-        let fix = format!("grant usage on schema {schema} to <role>; grant select on {table} to <role>");
+        let fix = format!("grant usage on schema {schema} to <role>; grant select on {table} to <role>;");
         Finding::error(format!("table {table}: the role may not read it"), fix)
     }));
     findings.extend(rights.iter().filter(|r| r.hides_rows).map(|r| {
@@ -124,7 +124,7 @@ pub(crate) async fn tables(client: &Client, options: &Options) -> Result<Vec<Fin
                     "sequence {sequence}: the role may not read it; after a failover the destination would reuse \
                      sequence values"
                 ),
-                format!("grant select on sequence {sequence} to <role>"),
+                format!("grant select on sequence {sequence} to <role>;"),
             )
         }));
     }
@@ -138,7 +138,7 @@ async fn keyless_tables(client: &Client, options: &Options) -> Result<Vec<Findin
     let finding = |table: TableName| {
         let why = format!("its updates and deletes fail now, because it has lost its key and is in publication {name}");
         let what = format!("table {}: {why}", table.text());
-        Finding::error(what, publication::removal_statement(&name, &[table]))
+        Finding::error(what, publication::removal_statement(&name, &[table]) + ";")
     };
     Ok(publication::keyless_tables(client, &name).await?.into_iter().map(finding).collect())
 }
@@ -184,7 +184,7 @@ async fn check_publication(
     if statements.is_empty() {
         return Ok(Finding::note(format!("publication {name} publishes exactly the replicated tables")));
     }
-    let by_hand = statements.join("; ");
+    let by_hand = statements.join("; ") + ";";
     let outdated = format!("publication {name} is missing or needs a change");
     if !options.manage_publication {
         return Ok(Finding::error(format!("{outdated}, and manage.publication is off"), by_hand));
@@ -196,7 +196,7 @@ async fn check_publication(
     let (create, standby): (bool, bool) = (row.try_get(0).map_err(failed)?, row.try_get(1).map_err(failed)?);
     if standby {
         let what = format!("{outdated}, and this server is a standby: only `clone` can read from it");
-        return Ok(Finding::error(what, format!("{by_hand}; -- run it on the primary, or point `src` at the primary")));
+        return Ok(Finding::error(what, format!("{by_hand} -- run it on the primary, or point `src` at the primary")));
     }
     let foreign = rights.iter().find(|r| !r.owned);
     let lacking = |table: &&TableName| !state.as_ref().is_some_and(|state| state.streams_all_changes(table));

@@ -28,15 +28,16 @@ pub(crate) async fn findings(
     client.give_back();
     let lacks = |what: &str, advice| Finding::error(format!("role {role} of the auth servers {what}"), advice);
     let Some(row) = row else {
-        return Ok(vec![lacks("does not exist", format!("create role {role} login replication"))]);
+        return Ok(vec![lacks("does not exist", format!("create role {role} login replication;"))]);
     };
     let (may_write, may_follow): (bool, bool) = (row.try_get(0).map_err(failed)?, row.try_get(1).map_err(failed)?);
     let must_follow = !options.is_audit && storage["change_feed_conn_string"].is_null();
     let found = [
         (!may_write).then(|| {
-            lacks(&format!("may not use table {table}"), format!("grant {} to {role}", quote(&endpoint.info().user)))
+            lacks(&format!("may not use table {table}"), format!("grant {} to {role};", quote(&endpoint.info().user)))
         }),
-        (must_follow && !may_follow).then(|| lacks("may not follow changes", format!("alter role {role} replication"))),
+        (must_follow && !may_follow)
+            .then(|| lacks("may not follow changes", format!("alter role {role} replication;"))),
     ];
     Ok(found.into_iter().flatten().collect())
 }
