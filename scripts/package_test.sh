@@ -84,6 +84,9 @@ printf '%s\n' "src: { type: sqlite, path: $data/source }" "dst: { type: sqlite, 
   "state_dir: $data" >"$root/etc/driftless/clone.yaml"
 chroot --userspec="$user:" "$root" mkdir "$data/source"
 put /first
+# As `init -o` leaves the file. The service starts only if the remedy of `check` works.
+chmod 600 "$root/etc/driftless/clone.yaml"
+chroot "$root" sh -c "$(chroot "$root" driftless check 2>&1 | sed -n 's/.*run `\(chgrp .*\)`/\1/p')"
 start
 equal 1
 step "ran ${command[*]} as $user: the replica is consistent"

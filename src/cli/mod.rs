@@ -104,10 +104,8 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
         |options: &Follow| load_to_write(&options.target, options.overwrite, options.replace_copy, options.takeover);
     match command {
         Command::Init(options) => init::run(options, printer).map(|()| Exit::Done),
-        Command::Status(status) => block_on(watch(&Replicator::new(load(&status.target)?)?, status.watch, printer)),
-        Command::Check(options) => {
-            block_on(check(&Replicator::new(load(&options.target)?)?, options.print_iam, printer))
-        }
+        Command::Status(status) => block_on(watch(&as_the_service(&status.target)?, status.watch, printer)),
+        Command::Check(options) => block_on(check(&as_the_service(&options.target)?, options.print_iam, printer)),
         Command::Promote(options) => {
             let (keys, mut config) = (archive::identity(options.identity.as_deref())?, load(&options.target)?);
             config.standby.operator_role = options.operator_role.clone().or(config.standby.operator_role);
@@ -263,6 +261,11 @@ fn require_rows(config: Config) -> Result<Config> {
         )));
     }
     Ok(config)
+}
+
+/// Opens the pipelines for a command that tells an operator why the service does not run.
+fn as_the_service(target: &Target) -> Result<Replicator> {
+    Replicator::new(load(target)?).inspect(|_| user::warn_if_unreadable(target.config.path()))
 }
 
 /// Calls [`read`] and [`enter`].

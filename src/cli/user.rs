@@ -9,6 +9,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use driftless_core::error::{Error, Result};
+use driftless_teleport::freeze::shell_word;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
@@ -64,6 +65,18 @@ pub(super) fn warn_of_other_writers(config: &Path) {
         tracing::warn!(
             "{path} is writable by {who}, who can thus change the configuration and get the cluster's keys; move the \
              configuration, or run `{remedy} {path}`"
+        );
+    }
+}
+
+/// Warns if root has read `config`, and the user that this process has become cannot. That is the service's user.
+pub(super) fn warn_if_unreadable(config: &Path) {
+    let is_denied = |error: std::io::Error| error.kind() == std::io::ErrorKind::PermissionDenied;
+    if config.is_file() && std::fs::File::open(config).is_err_and(is_denied) {
+        let (user, file) = (name(geteuid().as_raw()), shell_word(&config.display().to_string()).to_string());
+        let group = rustix::process::getegid().as_raw();
+        tracing::warn!(
+            "a service of {user} cannot start, because it may not read {file}; run `chgrp {group} {file} && chmod 640 {file}`"
         );
     }
 }
