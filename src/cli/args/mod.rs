@@ -207,6 +207,7 @@ copies the last changes, and compares both sides. Any other needs --source-lost,
 Refuses a replica on which the standby cannot run. Afterwards driftless writes nothing there, runs `on_promote`, and \
 prints the steps that are left. After a crash, run the same command again to finish.\n\n\
 Exit codes, also of --dry-run: 0 promoted (now or earlier), 1 failed, 2 refused.")]
+    #[command(alias = "failover")]
     Promote(Promote),
     /// Accept the changes that the brake holds
     #[command(after_help = "\
@@ -302,7 +303,7 @@ pub(crate) struct Init {
     /// Destination of the recordings, as in Teleport's `audit_sessions_uri`
     #[arg(long, value_name = "URI", group = "destination")]
     pub to_recordings: Option<String>,
-    /// Back up the state and the cluster's files to this bucket or folder; prints a new identity, once
+    /// Back up the state and the cluster's files to this bucket or file:///FOLDER; prints a new identity, once
     #[arg(long, value_name = "URI", group = "destination")]
     pub backup_to: Option<String>,
     /// Allow `run` to turn on the stream of a DynamoDB audit table, without asking

@@ -11,6 +11,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
+use driftless_teleport::freeze::shell_word;
 use jiff::Timestamp;
 use serde_json::json;
 use tempfile::TempDir;
@@ -39,10 +40,11 @@ pub(super) async fn run(options: &args::Demo, printer: Printer) -> Result<Exit> 
     let page = options.serve.then(free).transpose().map_err(failed)?;
     let cluster = Cluster::create(&folder.join("region-a"))?;
     configure(&folder, page)?;
-    let demo = Demo { folder, cluster, page, printer };
+    let (demo, mut hangup) = (Demo { folder, cluster, page, printer }, signals::hangup()?);
     tokio::select! {
         biased;
         () = stop.cancelled() => Ok(Exit::Done),
+        _ = hangup.recv() => Ok(Exit::Done),
         done = Box::pin(demo.story()) => done,
         Err(error) = demo.cluster.send_heartbeats() => Err(error),
     }
@@ -54,7 +56,8 @@ fn failed(error: impl std::error::Error + Send + Sync + 'static) -> Error {
 
 fn configure(folder: &Path, page: Option<SocketAddr>) -> Result<()> {
     let (identity, recipient) = Keyring::generate();
-    let [src, dst] = ["region-a", "region-b"].map(|name| json!(folder.join(name).display().to_string()));
+    let [src, dst] =
+        ["region-a", "region-b"].map(|name| json!(folder.join(name).display().to_string().replace("${", "$${")));
     let bucket = reqwest::Url::from_file_path(folder.join("bucket")).map_err(|()| Error::bug("a path is relative"))?;
     let yaml = format!(
         "name: demo\nsrc: {{ type: sqlite, path: {src} }}\ndst: {{ type: sqlite, path: {dst} }}\n\
@@ -82,8 +85,8 @@ impl Demo {
         let mut running = self.start().await?;
         self.command("status").await?;
         if let Some(page) = self.page {
-            let config = self.folder.join("clone.yaml");
-            self.say(&format!("\n# Open http://{page}/, and try any command with -c {}", config.display()))?;
+            let config = self.folder.join("clone.yaml").display().to_string();
+            self.say(&format!("\n# Open http://{page}/, and try any command with -c {}", shell_word(&config)))?;
         }
 
         self.next("Kill driftless in the middle of its work.").await?;
