@@ -61,9 +61,11 @@ async fn list(repository: &Repository, printer: Printer) -> Result<()> {
     let (name, backend, hold) = (&newest.origin.pipeline, &newest.origin.backend, &newest.brake.hold);
     let rows = snapshots.iter().map(|one| [one.time.to_string(), size(one.bytes), one.name.clone()]);
     let mut text = columns(["SNAPSHOT", "SIZE", "FOLDER"], rows);
-    text += &line(format!("{name}: the backup of {backend} in {uri} {}", reach(newest.complete)));
+    let complete = newest.complete.filter(|_| !snapshots.is_empty());
+    let state = if snapshots.is_empty() { "has no snapshot, and cannot be restored".into() } else { reach(complete) };
+    text += &line(format!("{name}: the backup of {backend} in {uri} {state}"));
     text.extend(hold.iter().map(|hold| line(format!("{name}: HELD since {:.0}, because {}", hold.since, hold.damage))));
-    let value = json!({"name": name, "uri": uri, "backend": backend, "complete": newest.complete, "hold": hold, "snapshots": snapshots});
+    let value = json!({"name": name, "uri": uri, "backend": backend, "complete": complete, "hold": hold, "snapshots": snapshots});
     printer.either(&value, &text)
 }
 

@@ -204,6 +204,7 @@ pub(super) fn table(views: &[View]) -> String {
         let why = "because the destination cannot hold their items; `driftless check` names such items";
         let all = [
             Some(sentence(view)).filter(|said| !said.is_empty()),
+            view.unfit.as_ref().map(|why| format!("no failover is possible: {why}")),
             view.backup.as_ref().map(backup_sentence),
             (view.left_out > 0).then(|| format!("{} changes were left out, {why}", number(view.left_out))),
             view.host.as_ref().map(|host| format!("runs on {host}")),

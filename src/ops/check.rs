@@ -5,7 +5,8 @@
 use driftless_core::endpoint::{Capacity, Inspect, SinkEndpoint, SourceEndpoint};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::guard::Guard as _;
-use driftless_core::model::{Finding, Level, Owner, PipelineRecord, Slice};
+use driftless_core::model::{Finding, Layout, Level, Owner, PipelineRecord, Slice};
+use driftless_core::pages::any_row;
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::preflight::{self, refusals};
 
@@ -47,7 +48,7 @@ pub(crate) async fn check_pipeline(config: &Config, pipeline: &Pipeline) -> Vec<
 pub(crate) async fn check_backup(config: &Config, pipeline: &AnyPipeline) -> Vec<CheckResult> {
     let mut findings = Findings { name: pipeline.name.clone(), list: Vec::new(), failed: Vec::new() };
     match config.open_source(pipeline) {
-        Ok(source) => findings.check_source(&source).await,
+        Ok(source) => findings.check_source(&source, pipeline.src.layout()).await,
         Err(error) => findings.error("src", &error),
     }
     findings.with_history(config, pipeline).await
@@ -154,7 +155,7 @@ impl Findings {
         if let Err(error) = owner::may_acquire(&route.local) {
             self.error("", &error);
         }
-        self.check_source(&route.source).await;
+        self.check_source(&route.source, pipeline.src.layout()).await;
         self.check_side("dst", &*route.sink.inspector).await;
         if !self.has_no_errors("dst") {
             return;
@@ -271,7 +272,7 @@ impl Findings {
     }
 
     /// Checks that the source can report its head and its tables.
-    async fn check_source(&mut self, source: &SourceEndpoint) {
+    async fn check_source(&mut self, source: &SourceEndpoint, layout: Layout) {
         self.check_side("src", &*source.inspector).await;
         if !self.has_no_errors("src") {
             return;
@@ -281,6 +282,11 @@ impl Findings {
         }
         if let Err(error) = source.store.tables().await {
             self.error("src", &error);
+        } else if layout == Layout::Cluster
+            && source.topic.is_none()
+            && matches!(any_row(&*source.store, |_| Ok(true)).await, Ok(false))
+        {
+            self.add("src", Level::Warning, "it has no item to copy", "compare `src` with `storage:` in teleport.yaml");
         }
     }
 

@@ -50,6 +50,11 @@ impl Overview {
         let watched = pipeline.verify_every.and_then(|_| serde_json::from_str(&local.read(pins::CURRENT)?).ok());
         Self { pipeline, verified, drilled, cluster: watched.or_else(|| pins::known(&local)), changes: None }
     }
+
+    /// Returns why no auth server may start on the replica, as far as that is known.
+    pub(crate) fn unfit(&self) -> Option<String> {
+        self.cluster.as_ref()?.refusals().pop()
+    }
 }
 
 /// Follows the journal of a cluster.

@@ -17,6 +17,7 @@ use driftless_engine::status::Phase;
 
 use crate::config::{Config, Pipeline};
 use crate::ops::control::{self, Process};
+use crate::ops::overview::Overview;
 use crate::ops::reasons::Reasons;
 use crate::ops::route::Route;
 use crate::ops::view::{State, View, positions, was_consistent};
@@ -35,7 +36,10 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
         {
             (view.state, view.reasons.to_vec())
         }
-        Process::Answers(view) => return route.refuse_other_sides().map(|()| *view),
+        Process::Answers(view) => {
+            let unfit = Overview::read(config, pipeline.to_any()).unfit().filter(|_| view.consistent);
+            return route.refuse_other_sides().map(|()| View { unfit, ..*view });
+        }
         Process::Unresponsive => (State::Unresponsive, vec![Reason::Unresponsive]),
         Process::Absent => (State::Stopped, Vec::new()),
     };

@@ -121,6 +121,9 @@ pub struct View {
     pub gaps: u64,
     /// Number of changes left out since the process started, because the destination cannot hold their items.
     pub left_out: u64,
+    /// Why no auth server may start on the replica, if the process of this machine has found a reason.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unfit: Option<String>,
     /// How current the backup is, if a process ships one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupStatus>,
@@ -185,6 +188,7 @@ impl View {
             changes: sum(|one| one.changes),
             gaps: sum(|one| one.gaps),
             left_out: sum(|one| one.left_out),
+            unfit: parts[0].unfit.clone(),
             partitions: parts.to_vec(),
             ..Self::new(Slice::pipeline(&parts[0].name), worst.unwrap_or_default(), reasons)
         }
@@ -223,6 +227,7 @@ impl From<&Status> for View {
             gaps: status.gaps,
             left_out: status.left_out,
             backup: status.backup.clone(),
+            unfit: None,
             partitions: Vec::new(),
         }
     }

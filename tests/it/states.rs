@@ -100,3 +100,24 @@ fn probes_pass_clients_that_hang_and_other_hosts_are_refused() {
     assert_eq!(["localhost:1", "127.0.0.1", "[::1]:9464"].map(code), ["200"; 3]);
     assert_eq!(["evil.example", "localhost.evil.example:9464"].map(code), ["421"; 2]);
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn what_cannot_bring_a_cluster_back_is_never_a_yes() {
+    const REPLICA: &str = "dst: { type: sqlite, path: dst }";
+    for (items, keys, answer, status) in [
+        (Vec::new(), REPLICA.to_owned(), "No", "no failover is possible"),
+        (Vec::new(), "backup: { uri: 'file://FOLDER/bucket', recipients: [KEY] }".into(), "Unknown", "is empty"),
+        (cluster_items(), format!("{REPLICA}\nprofile: test-cluster"), "Not from a test cluster", "up to date"),
+    ] {
+        let (site, listen) = (Site::new("never-yes", ""), port::address());
+        let src = SqliteDb::create(site.folder().join("src"), &items).yaml();
+        let keys = keys.replace("path: ", "path: FOLDER/").replace("KEY", &site.recipient());
+        let keys = keys.replace("FOLDER", site.folder().to_str().unwrap());
+        site.configure(&format!("name: a\nlisten: {listen}\nsrc: {src}\n{keys}\n"));
+        assert!(!items.is_empty() || site.run("check", &[]).stdout.contains("it has no item to copy"));
+        let _running = site.start("run", &[]);
+        site.wait(status, PATIENCE, || site.run("status", &[]).stdout.contains(status));
+        site.wait(answer, PATIENCE, || get(listen, "/").unwrap().contains(&format!(">{answer}</p>")));
+    }
+}

@@ -105,21 +105,13 @@ fn headline(pipelines: &[PipelineInfo<'_>], now: Micros) -> Headline {
         };
     }
     let lost = span(active().filter_map(|shown| risk(&shown.status, now)).fold(0.0, f64::max));
-    if let Some(why) = overviews().find_map(|one| one.cluster.as_ref()?.refusals().pop()) {
-        return made("bad", "No", &lost, format!("No auth server may start: {why}."));
+    if let Some((name, why)) = overviews().find_map(|one| Some((&one.pipeline.name, one.unfit()?))) {
+        return made("bad", "No", &lost, format!("Pipeline {name}: {why}."));
     }
     if active().any(|shown| !shown.status.stall.is_zero()) {
         return made("bad", "Not now", &lost, "The replica takes no changes. Look at the reason below.".to_owned());
     }
-    let (answer, command) =
-        match overviews().filter_map(|one| one.pipeline.dst.as_ref()).map(|dst| dst.is_topic()).min() {
-            _ if overviews().any(|one| one.pipeline.is_standby() && one.cluster.is_none()) => {
-                ("Unknown", "`driftless promote`")
-            }
-            Some(true) => ("Ask the appliers", "`driftless promote` with the configuration of the appliers"),
-            None if overviews().next().is_some() => ("From the backup", "`driftless restore`"),
-            _ => ("Yes", "`driftless promote`"),
-        };
+    let (class, answer, command) = recovery(&active().collect::<Vec<_>>());
     if let Some(Status { name, complete: Some(until), .. }) = find(&is_source_silent) {
         let what = format!(
             "The source of {name} does not answer. Everything up to {} is safe. If the source is lost for good, run \
@@ -136,7 +128,23 @@ fn headline(pipelines: &[PipelineInfo<'_>], now: Micros) -> Headline {
     let what = format!("If the source were lost now, you would lose the changes of the last {lost}.");
     match active().any(is_odd) {
         true => made("warn", answer, &lost, what + " Look at the reason below."),
-        false => made("ok", answer, &lost, what),
+        false => made(class, answer, &lost, what),
+    }
+}
+
+/// Returns the colour and the answer for pipelines that are up to date, and the command that recovers.
+fn recovery(active: &[&PipelineInfo<'_>]) -> (&'static str, &'static str, &'static str) {
+    let overviews = || active.iter().filter_map(|shown| shown.overview);
+    let replicas =
+        overviews().filter(|one| one.pipeline.rules.profile.is_none()).filter_map(|one| one.pipeline.dst.as_ref());
+    let backups = active.iter().filter_map(|shown| shown.status.backup.as_ref());
+    let is_unread = overviews().any(|one| one.pipeline.is_standby() && one.cluster.is_none());
+    match (replicas.map(|dst| dst.is_topic()).min(), backups.map(|backup| backup.error.is_none()).min()) {
+        _ if is_unread => ("warn", "Unknown", "`driftless promote`"),
+        (Some(true), _) => ("ok", "Ask the appliers", "`driftless promote` with the configuration of the appliers"),
+        (None, Some(is_sound)) => ("ok", if is_sound { "From the backup" } else { "Unknown" }, "`driftless restore`"),
+        (None, None) if overviews().next().is_some() => ("warn", "Not from a test cluster", "`driftless restore`"),
+        _ => ("ok", "Yes", "`driftless promote`"),
     }
 }
 

@@ -128,7 +128,9 @@ impl Shipping {
         };
         let shipped = self.shipper.ship(complete, &files, decide).await;
         let errors = [shipped.as_ref().err(), judged.as_ref().err(), unread.first()].into_iter().flatten();
-        let error = errors.map(ToString::to_string).chain(held).reduce(|all, next| format!("{all}; {next}"));
+        let empty = self.shipper.is_empty().then(|| "its last snapshot is empty; check `src`".to_owned());
+        let error =
+            errors.map(ToString::to_string).chain(held).chain(empty).reduce(|all, next| format!("{all}; {next}"));
         let Status { name: pipeline, backup: before, .. } = status.get();
         let (before, complete) = (before.unwrap_or_default(), shipped.as_ref().ok().copied().flatten());
         match (&error, &before.error) {

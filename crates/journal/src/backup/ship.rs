@@ -117,6 +117,12 @@ impl Shipper {
         }
     }
 
+    /// Whether the newest snapshot should hold a cluster, and has no item at all.
+    pub fn is_empty(&self) -> bool {
+        let snapshot = self.session.as_ref().and_then(|session| session.entry.snapshot.as_ref());
+        self.uploader.items.is_some() && snapshot.is_some_and(|snapshot| snapshot.items == 0)
+    }
+
     /// Continues this journal's series, or else begins one with its newest snapshot. `None` if it has no snapshot.
     async fn connect(&mut self) -> Result<Option<Box<ShipSession>>> {
         let Some(journal) = self.relay.journal() else { return Ok(None) };
