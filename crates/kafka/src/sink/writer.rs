@@ -98,10 +98,11 @@ impl TopicLane {
         Ok(())
     }
 
-    /// Continues the census of `survey`, and writes each covered row again before compaction removes it.
+    /// Continues the census of `survey`, and writes each covered row and table again before compaction removes it.
     fn uncover(&mut self, Survey { mut rows, ends }: Survey) -> Result<()> {
         (self.census, self.expected) = (rows.census.take(), ends.into_iter().collect());
-        let (now, mut metadata) = (driftless_core::timing::wall_clock(), self.sink.topic.cached());
+        let (now, mut metadata) = (driftless_core::timing::wall_clock(), self.sink.topic.read()?);
+        self.new_tables.extend(std::mem::take(&mut metadata.covered));
         self.transactions.open()?;
         while let Some((id, key)) = self.census.as_ref().map_or(Ok(None), Census::take_covered)? {
             let table = self.sink.topic.table(&mut metadata, id)?;
