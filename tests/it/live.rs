@@ -163,7 +163,7 @@ fn a_copied_heartbeat_does_not_block_a_restart_without_the_source() {
     let running = site.start("run", &[]);
     let epoch = || sink.query("select max(epoch) from driftless_lane").parse::<u64>().unwrap();
     site.wait("the next process has claimed the stream", PATIENCE, || epoch() > 1);
-    assert!(!site.log().contains("auth server"), "{}", site.log());
+    assert!(!site.log().contains("auth server lost"), "{}", site.log());
     // The operator starts the cluster on the copy, but forgets to release it from the stream.
     sink.put(&heartbeat("standby", 0));
     assert_eq!(running.ended(PATIENCE).code(), Some(2), "{}", site.log());

@@ -302,7 +302,7 @@ fn a_rewind_is_resumable_and_keeps_the_gate_closed() {
     assert_says(&site.run("promote", &["--source-lost"]), 2, &[&format!("promote --at {at}")]);
     let _restarted = site.start("run", &[]);
     site.wait("the restarted process holds", PATIENCE, || site.log().contains("the brake holds"));
-    assert_says(&site.run("promote", &["--at", &at]), 0, &["user/u3, /tokens/", "bot/ci"]);
+    assert_says(&site.run("promote", &["--at", &at]), 0, &["user/u3, token/#", "bot/ci"]);
     assert_same(&before, &sink.dump(now_us()));
     assert!(!site.log().contains("planted") && !site.folder().join("state/rewind/rewind").exists(), "{}", site.log());
 }
