@@ -278,7 +278,8 @@ fn clone_stops_while_it_connects_to_a_silent_source() {
 #[ignore = "make test-long"]
 fn a_far_replica_gets_the_last_changes_before_it_is_promoted() {
     for (name, options) in [("far_lost", &["--source-lost"][..]), ("far_planned", &[])] {
-        let (site, sink, way) = (Site::new(name, ""), PgDb::empty(pg::primary(), name), Proxy::to(pg::primary().port));
+        let link = driftless_testkit::link::Link::to(pg::primary().port);
+        let (site, sink, way) = (Site::new(name, ""), PgDb::empty(pg::primary(), name), Proxy::to(link.port));
         let source = crate::brake::side(&site, "sqlite", "src", Some(&cluster_items()));
         site.configure(&format!("name: {name}\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml_by(way.port)));
         let running = site.start("run", &[]);
@@ -290,7 +291,7 @@ fn a_far_replica_gets_the_last_changes_before_it_is_promoted() {
         }
         running.kill();
         [Weather::Cut, Weather::Fair].into_iter().for_each(|weather| way.set(weather));
-        way.delay(std::time::Duration::from_millis(20));
+        link.set(std::time::Duration::from_millis(40));
         site.timing("progress=3s");
         site.done("promote", options);
         assert_eq!(sink.run("select count(*) from kv where key like '/late/%'"), "3", "{}", site.log());

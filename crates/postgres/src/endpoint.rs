@@ -13,7 +13,6 @@ use driftless_core::store::Store;
 use crate::admin::{check, unseen};
 use crate::catalog::{Need, Scope};
 use crate::conn::conninfo::{ConnInfo, Host};
-use crate::conn::translate;
 use crate::shape::Shape;
 use crate::sink::ledger;
 use crate::store::PgStore;
@@ -150,18 +149,20 @@ impl Inspect for Server {
 
     fn facts<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, Facts> {
         Box::pin(async {
-            let client = self.endpoint.session(&Session::ADMIN).await?;
+            let client = self.endpoint.borrow().await?;
             let (clock, encoding) = admin::facts::clock_and_encoding(&client).await?;
             let clock_ahead = Some(clock);
             // The encoding, and objects such as triggers, matter only in the raw layout: Teleport's items are bytes,
             // and driftless creates all of Teleport's tables. Audit events from another backend have no tables to
             // compare.
             if self.options.layout == Layout::Cluster || (self.side == Side::Sink && self.raw_source.is_none()) {
+                client.give_back();
                 return Ok(Facts { clock_ahead, ..Facts::default() });
             }
             let name = |table: &Arc<Table>| Shape::of(table).map(|shape| shape.table_name());
             let tables = tables.iter().filter(|table| !table.is_pseudo()).map(name).collect::<Result<Vec<_>>>()?;
             let objects = admin::facts::objects(&client, &tables).await?;
+            client.give_back();
             Ok(Facts { clock_ahead, encoding: Some(encoding), objects, expiry: None })
         })
     }
@@ -177,9 +178,11 @@ impl Slot for Server {
 
     fn leave(&self) -> Fut<'_, ()> {
         Box::pin(async {
-            let client = self.endpoint.session(&Session::ADMIN).await?;
+            let client = self.endpoint.borrow().await?;
             let publication = self.options.publication();
-            admin::publication::withdraw_keyless(&client, &publication, self.options.manage_publication).await
+            admin::publication::withdraw_keyless(&client, &publication, self.options.manage_publication)
+                .await
+                .inspect(|()| client.give_back())
         })
     }
 
@@ -211,27 +214,15 @@ impl Server {
         Ok([Arc::new(store()?), Arc::new(store()?.following(&self.options.publication()))])
     }
 
-    /// Returns the database's identity: the server's system identifier and the database's object id. `None` if the role
-    /// may not read them.
     async fn read_identity(&self) -> Result<Option<String>> {
-        const SQL: &str = "select c.system_identifier::text || '/' || d.oid::text \
-             from pg_catalog.pg_control_system() c, pg_catalog.pg_database d where d.datname = pg_catalog.current_database()";
         let client = self.endpoint.borrow().await?;
-        let answer = match client.query_one(SQL, &[]).await {
-            Ok(answer) => Some(answer),
-            // Some services do not let every role read the identifier. Then the identity is unknown, which is not a
-            // failure.
-            Err(error) if error.code().is_some() => None,
-            Err(error) => return Err(translate(&error, "read the identity of the PostgreSQL server")),
-        };
-        client.give_back();
-        Ok(answer.and_then(|row| row.try_get::<_, String>(0).ok()).map(|id| format!("pg/{id}")))
+        admin::head::database_id(&client).await.inspect(|_| client.give_back())
     }
 
     /// Drops the replication slot and the publication, and returns a finding for each. If driftless may not drop one of
     /// them, the finding contains the statement that the operator must run.
     async fn drop_slot_and_publication(&self) -> Result<Vec<Finding>> {
-        let client = self.endpoint.session(&Session::ADMIN).await?;
+        let client = self.endpoint.borrow().await?;
         let (slot, publication) = (self.options.slot(), self.options.publication());
         let outcome = |what: &str, existed: bool| {
             Finding::note(if existed { format!("{what} is removed") } else { format!("there is no {what}") })
@@ -263,6 +254,7 @@ impl Server {
         } else {
             outcome(&what, false)
         };
+        client.give_back();
         Ok(vec![first, second])
     }
 }

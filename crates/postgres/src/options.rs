@@ -11,6 +11,8 @@ use driftless_core::timing::Timing;
 use driftless_core::yaml::Secret;
 use sha2::{Digest, Sha256};
 
+use crate::conn::Pool;
+
 /// Longest name that a PostgreSQL server does not truncate, in bytes.
 const NAME_MAX: usize = 63;
 /// LIMIT: length of the hash at the end of a shortened or altered slot name, in hexadecimal digits. A server has few
@@ -71,6 +73,8 @@ pub struct Options {
     pub is_journaled: bool,
     /// The periods, and the limits for an answer.
     pub timing: Timing,
+    /// The idle sessions, which all clones of these options share.
+    pub pool: Pool,
 }
 
 impl Options {
@@ -95,6 +99,7 @@ impl Options {
             max_retained: 20 << 30,
             is_journaled: false,
             timing: Timing::default(),
+            pool: Pool::default(),
         }
     }
 

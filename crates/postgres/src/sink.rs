@@ -27,9 +27,8 @@ use driftless_core::source::Fut;
 use driftless_core::store::Store;
 
 use crate::Options;
-use crate::conn::Spare;
 use crate::writer::destination::Destination;
-use crate::writer::session::Session;
+use crate::writer::session::refuse_standby;
 use crate::writer::{PgWriter, flights, locks};
 
 /// LIMIT: changes in one commit. Each change needs some memory that [`BYTES`] does not count.
@@ -46,8 +45,6 @@ const MEMORY_SHARE: usize = 8;
 pub struct PgSink {
     destination: Arc<Destination>,
     keepalives: keepalive::Keepalives,
-    /// An idle session, which `inspect` reuses.
-    spare: Spare<Session>,
 }
 
 impl PgSink {
@@ -56,8 +53,7 @@ impl PgSink {
     /// # Errors
     /// Config if the connection string cannot be read.
     pub fn new(options: &Options) -> Result<Self> {
-        let (keepalives, spare) = Default::default();
-        Ok(Self { destination: Arc::new(Destination::new(options)?), keepalives, spare })
+        Ok(Self { destination: Arc::new(Destination::new(options)?), keepalives: keepalive::Keepalives::default() })
     }
 
     /// Awaits `work`, and reports a long wait: see [`locks::watched`].
@@ -82,8 +78,9 @@ impl Sink for PgSink {
 
     fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
         self.watched("the destination's records", async move {
-            let session = self.spare.borrow(Session::open(&self.destination), |session| &session.client).await?;
-            ledger::inspect(&session.client, pipeline).await.inspect(|_| session.give_back())
+            let client = self.destination.endpoint.borrow().await?;
+            let (primary, record) = tokio::join!(refuse_standby(&client), ledger::inspect(&client, pipeline));
+            primary.and(record).inspect(|_| client.give_back())
         })
     }
 
@@ -122,8 +119,9 @@ impl Sink for PgSink {
 impl ControlStore for PgSink {
     fn load(&self) -> Fut<'_, Option<String>> {
         self.watched("the destination's records", async move {
-            let session = self.spare.borrow(Session::open(&self.destination), |session| &session.client).await?;
-            ledger::load_control(&session.client).await.inspect(|_| session.give_back())
+            let client = self.destination.endpoint.borrow().await?;
+            let (primary, record) = tokio::join!(refuse_standby(&client), ledger::load_control(&client));
+            primary.and(record).inspect(|_| client.give_back())
         })
     }
 

@@ -160,12 +160,15 @@ fn added_columns_get_the_same_values_in_existing_rows() {
 #[test]
 #[ignore = "make test-long"]
 fn a_schema_change_waiting_for_a_reader_does_not_block_other_readers() {
-    let (source, sink, site) = route("altered_read");
-    let program = site.start("run", &[]);
-    site.until_caught_up(PATIENCE);
     // The second transaction is so large that it is staged before its commit.
-    let many = "begin; truncate t; insert into t select i, 'new', i from generate_series(1, 40000) i; commit";
-    for sql in ["alter table t add w int; insert into t values (2, 'b', 2)", many] {
+    let many = "begin; truncate t; insert into t select i, 'new' from generate_series(1, 40000) i; commit";
+    // Each case has its own table: a new column and a `truncate` together look like a rewrite, which is resynced.
+    for (name, sql) in
+        [("altered_read", "alter table t add w int; insert into t values (2, 'b', 2)"), ("truncated_read", many)]
+    {
+        let (source, sink, site) = route(name);
+        let program = site.start("run", &[]);
+        site.until_caught_up(PATIENCE);
         let mut report = sink.psql().stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
         let mut input = report.stdin.take().unwrap();
         writeln!(input, "begin; select count(*) from t;").unwrap();
@@ -183,8 +186,8 @@ fn a_schema_change_waiting_for_a_reader_does_not_block_other_readers() {
         assert!(report.wait().unwrap().success());
         site.until_caught_up(PATIENCE);
         assert_alike(&source, &sink);
+        assert!(program.stop(PATIENCE).success(), "{}", site.log());
     }
-    assert!(program.stop(PATIENCE).success(), "{}", site.log());
 }
 
 #[test]

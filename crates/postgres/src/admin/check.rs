@@ -2,6 +2,7 @@
 //!
 //! The result is a list of findings, each with the statement that repairs it, if there is one. Nothing changes at the
 //! server: driftless reads the role's rights from the catalog, or tries them in a transaction that it rolls back.
+//! A check logs in anew, because an idle session would not show a changed password or the role's new settings.
 
 use driftless_core::error::Result;
 use driftless_core::model::Finding;
@@ -13,6 +14,7 @@ use crate::options::Options;
 
 /// Checks a source. An error that ends the check becomes the last finding.
 pub async fn source(options: &Options) -> Vec<Finding> {
+    options.pool.clear();
     let mut findings = Vec::new();
     let ended = try_source(options, &mut findings).await;
     finish_findings(findings, ended, Endpoint::feed(options))
@@ -34,17 +36,19 @@ fn finish_findings(mut findings: Vec<Finding>, ended: Result<()>, endpoint: Resu
 async fn try_source(options: &Options, findings: &mut Vec<Finding>) -> Result<()> {
     let endpoint = Endpoint::feed(options)?;
     findings.extend(transport(&endpoint));
-    let client = endpoint.session(&Session::ADMIN).await?;
+    let (client, pooler) = tokio::join!(endpoint.borrow(), pooler(&endpoint));
+    let client = client?;
     let facts = check_settings::Facts::read(&client, &options.slot()).await?;
     findings.push(check_settings::version(&facts));
     findings.extend(check_settings::logical(&facts));
     findings.extend(check_settings::synchronous(&facts, endpoint.application_name()));
     findings.extend(check_settings::retention(&facts, options.max_retained));
     findings.push(check_source::replication_right(&endpoint, &facts).await);
-    findings.extend(pooler(&endpoint).await);
+    findings.extend(pooler);
     findings.extend(check_source::slot(&client, options, &endpoint, &facts).await?);
     findings.extend(check_source::tables(&client, options).await?);
     findings.extend(check_source::open_transactions(&client).await?);
+    client.give_back();
     if options.change_feed_conn_string.is_some() {
         let reading = Endpoint::new(options)?;
         findings.extend(transport(&reading));
@@ -56,6 +60,7 @@ async fn try_source(options: &Options, findings: &mut Vec<Finding>) -> Result<()
 
 /// Checks a destination. An error that ends the check becomes the last finding.
 pub async fn destination(options: &Options) -> Vec<Finding> {
+    options.pool.clear();
     let mut findings = Vec::new();
     let ended = try_destination(options, &mut findings).await;
     finish_findings(findings, ended, Endpoint::new(options))
@@ -68,16 +73,18 @@ async fn try_destination(options: &Options, findings: &mut Vec<Finding>) -> Resu
         findings.push(missing);
         return Ok(());
     }
-    let client = endpoint.session(&Session::ADMIN).await?;
+    let (client, pooler) = tokio::join!(endpoint.borrow(), pooler(&endpoint));
+    let client = client?;
     let facts = check_settings::Facts::read(&client, &options.slot()).await?;
     findings.push(check_settings::version(&facts));
     findings.push(check_sink::writable(&client).await?);
-    findings.extend(pooler(&endpoint).await);
+    findings.extend(pooler);
     findings.push(check_sink::checkpoint_schema(&client, &facts).await?);
     findings.extend(check_sink::replica_role(&client, &facts).await?);
     findings.push(check_sink::log_settings(&client, &facts).await?);
     findings.push(check_sink::parameters(&client, &facts, options.layout).await?);
     findings.extend(check_sink::rights(&client, options, &facts).await?);
+    client.give_back();
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use driftless_core::model::{Finding, Level};
 use tokio_postgres::Client;
 
 use crate::admin::quoted;
-use crate::conn::translate;
+use crate::conn::{Query as _, translate};
 
 /// A server's settings by name, and how many slots and replication connections are in use.
 #[derive(Clone, Debug, Default)]
@@ -45,12 +45,12 @@ impl Facts {
                  'output_plugin_libraries', 'idle_replication_slot_timeout', 'synchronous_standby_names') \
                  or name like 'rds.%' or name like 'azure.%' or name like 'cloudsql.%' or name like 'alloydb.%'";
             let mut settings = BTreeMap::new();
-            for row in client.query(sql, &[]).await? {
+            for row in client.rows(sql, &[]).await? {
                 settings.insert(row.try_get(0)?, row.try_get(1)?);
             }
             let sql = "select (select count(*) from pg_catalog.pg_replication_slots where slot_name <> $1), \
                  (select count(*) from pg_catalog.pg_stat_replication), current_user::text, pg_catalog.pg_is_in_recovery()";
-            let row = client.query_one(sql, &[&slot]).await?;
+            let row = client.row(sql, &[&slot]).await?;
             let (slots, senders) = (row.try_get(0)?, row.try_get(1)?);
             Ok(Self { settings, slots, senders, role: row.try_get(2)?, standby: row.try_get(3)? })
         };

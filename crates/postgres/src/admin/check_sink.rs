@@ -9,7 +9,7 @@ use tokio_postgres::Client;
 use crate::admin::check_settings::{Facts, Provider};
 use crate::admin::{TableName, quoted};
 use crate::catalog::{Scope, covers};
-use crate::conn::translate;
+use crate::conn::{Query as _, translate};
 use crate::options::Options;
 use crate::writer::session::guard;
 
@@ -18,7 +18,7 @@ fn failed(error: tokio_postgres::Error) -> Error {
 }
 
 async fn query_bool(client: &Client, sql: &str) -> Result<bool> {
-    client.query_one_scalar(sql, &[]).await.map_err(failed)
+    client.value(sql, &[]).await.map_err(failed)
 }
 
 /// Checks whether the server accepts writes.
@@ -114,7 +114,7 @@ const REPLICA_TRIGGERS: &str = "\
     where r.ev_enabled in ('A', 'R') and c.relkind in ('r', 'p') order by 1";
 
 async fn replica_triggers(client: &Client) -> Result<Vec<Finding>> {
-    let rows = client.query(REPLICA_TRIGGERS, &[]).await.map_err(failed)?;
+    let rows = client.rows(REPLICA_TRIGGERS, &[]).await.map_err(failed)?;
     let finding = |row: &tokio_postgres::Row| {
         let (what, fix): (String, String) = (row.try_get(0)?, row.try_get(1)?);
         Ok(Finding::warning(
@@ -145,7 +145,7 @@ pub(crate) async fn replica_role(client: &Client, facts: &Facts) -> Result<Vec<F
            join pg_catalog.pg_class c on c.oid = t.tgrelid join pg_catalog.pg_namespace n on n.oid = c.relnamespace \
          where t.tgenabled in ('O', 'A') and n.nspname not in ('pg_catalog', 'information_schema', 'driftless') \
          order by 1, 2";
-    let rows = client.query(sql, &[]).await.map_err(failed)?;
+    let rows = client.rows(sql, &[]).await.map_err(failed)?;
     let mut tables: Vec<String> = rows.iter().filter_map(|row| row.try_get(0).ok()).collect();
     tables.dedup();
     let denied = "the role may not set session_replication_role";
@@ -171,7 +171,7 @@ pub(crate) async fn rights(client: &Client, options: &Options, facts: &Facts) ->
          where c.relkind in ('r', 'p') and n.nspname !~ '^pg_' \
            and n.nspname not in ('information_schema', 'driftless') order by 1, 2";
     let (mut findings, mut owners) = (Vec::new(), BTreeSet::new());
-    for row in client.query(sql, &[]).await.map_err(failed)? {
+    for row in client.rows(sql, &[]).await.map_err(failed)? {
         let get = |column: usize| row.try_get::<_, bool>(column).map_err(failed);
         let (may, teleport, usage) = (get(2)?, get(3)?, get(4)?);
         let table = TableName { schema: row.try_get(0).map_err(failed)?, name: row.try_get(1).map_err(failed)? };

@@ -10,7 +10,7 @@ use crate::admin::check_settings::{Facts, Provider};
 use crate::admin::slot::{self, Retention};
 use crate::admin::{TableName, publication, quoted, snapshot_position};
 use crate::catalog::{self, Need, Scope};
-use crate::conn::{Endpoint, translate};
+use crate::conn::{Endpoint, Query as _, translate};
 use crate::options::Options;
 use crate::shape::Shape;
 
@@ -81,7 +81,7 @@ pub(crate) async fn slot(
 
 async fn has_standbys(client: &Client) -> Result<bool> {
     let sql = "select exists(select from pg_catalog.pg_replication_slots where slot_type = 'physical')";
-    client.query_one_scalar(sql, &[]).await.map_err(|error| translate(&error, "look up the server's standbys"))
+    client.value(sql, &[]).await.map_err(|error| translate(&error, "look up the server's standbys"))
 }
 
 /// Checks the replicated tables: keys, replica identities, the right to read, and the publication.
@@ -159,7 +159,7 @@ async fn rights(client: &Client, wanted: &BTreeSet<TableName>) -> Result<Vec<Rig
            join pg_catalog.pg_class c on c.relnamespace = n.oid and c.relname = w.t order by 1, 2";
     let read = async {
         let mut rights = Vec::new();
-        for row in client.query(sql, &[&schemas, &names]).await? {
+        for row in client.rows(sql, &[&schemas, &names]).await? {
             rights.push(Rights {
                 table: TableName { schema: row.try_get(0)?, name: row.try_get(1)? },
                 select: row.try_get(2)?,
@@ -192,7 +192,7 @@ async fn check_publication(
     let sql = "select pg_catalog.has_database_privilege(pg_catalog.current_database(), 'create'), \
          pg_catalog.pg_is_in_recovery()";
     let failed = |error| translate(&error, "look up the role's rights on the database");
-    let row = client.query_one(sql, &[]).await.map_err(failed)?;
+    let row = client.row(sql, &[]).await.map_err(failed)?;
     let (create, standby): (bool, bool) = (row.try_get(0).map_err(failed)?, row.try_get(1).map_err(failed)?);
     if standby {
         let what = format!("{outdated}, and this server is a standby: only `clone` can read from it");
@@ -221,7 +221,7 @@ async fn check_publication(
 pub(crate) async fn open_transactions(client: &Client) -> Result<Vec<Finding>> {
     let sql = "select count(*) from pg_catalog.pg_stat_activity where backend_xid is not null \
          and xact_start < pg_catalog.now() - interval '1 minute'";
-    let old: Result<i64, _> = client.query_one_scalar(sql, &[]).await;
+    let old: Result<i64, _> = client.value(sql, &[]).await;
     let old = old.map_err(|error| translate(&error, "look up open transactions"))?;
     if old == 0 {
         return Ok(Vec::new());

@@ -10,7 +10,7 @@ use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use crate::admin::quoted;
-use crate::conn::{Endpoint, Session, translate};
+use crate::conn::{Borrowed, Endpoint, Query as _, Session, translate};
 
 /// A database that every server has. driftless connects to it to create another one, as Teleport does.
 const MAINTENANCE_DATABASE: &str = "postgres";
@@ -31,11 +31,11 @@ fn statement(endpoint: &Endpoint, layout: Layout) -> String {
 /// # Errors
 /// If a connection fails. It is not an error if the endpoint's database is missing.
 async fn maintenance_session_if_missing(endpoint: &Endpoint) -> Result<Option<Client>> {
-    match endpoint.session(&Session::ADMIN).await {
+    match endpoint.borrow().await {
         Err(error) if error.code() == Some(SqlState::UNDEFINED_DATABASE.code()) => {
             endpoint.to_database(MAINTENANCE_DATABASE).session(&Session::ADMIN).await.map(Some)
         }
-        session => session.map(|_| None),
+        session => session.map(Borrowed::give_back).map(|()| None),
     }
 }
 
@@ -71,7 +71,7 @@ pub(crate) async fn create_if_missing(endpoint: &Endpoint, layout: Layout) -> Re
 pub(crate) async fn missing(endpoint: &Endpoint, layout: Layout) -> Result<Option<Finding>> {
     let Some(client) = maintenance_session_if_missing(endpoint).await? else { return Ok(None) };
     let sql = "select rolcreatedb or rolsuper from pg_catalog.pg_roles where rolname = current_user";
-    let may: Result<bool, _> = client.query_one_scalar(sql, &[]).await;
+    let may: Result<bool, _> = client.value(sql, &[]).await;
     let may = may.map_err(|error| translate(&error, "ask whether the role may create databases"))?;
     let what = format!("the server has no database {:?}", endpoint.info().dbname);
     Ok(Some(match layout {

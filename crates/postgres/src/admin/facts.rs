@@ -7,7 +7,7 @@ use driftless_core::error::Result;
 use tokio_postgres::Client;
 
 use crate::admin::TableName;
-use crate::conn::translate;
+use crate::conn::{Query as _, translate};
 
 /// Asks for the server's time in seconds since 1970, and for the database's encoding.
 const CLOCK_AND_ENCODING: &str =
@@ -48,7 +48,7 @@ pub(crate) async fn clock_and_encoding(client: &Client) -> Result<(i64, String)>
     let failed = |error| translate(&error, "read the clock of a PostgreSQL server");
     let local_time = || SystemTime::UNIX_EPOCH.elapsed().map_or(0.0, |since| since.as_secs_f64());
     let before = local_time();
-    let row = client.query_one(CLOCK_AND_ENCODING, &[]).await.map_err(failed)?;
+    let row = client.row(CLOCK_AND_ENCODING, &[]).await.map_err(failed)?;
     let server_time: f64 = row.try_get(0).map_err(failed)?;
     // The server read its clock between `before` and now. A time in this range counts as no difference.
     let ahead = server_time - server_time.clamp(before, local_time().max(before));
@@ -61,6 +61,6 @@ pub(crate) async fn clock_and_encoding(client: &Client) -> Result<(i64, String)>
 pub(crate) async fn objects(client: &Client, tables: &[TableName]) -> Result<Vec<(String, String)>> {
     let (schemas, names): (Vec<_>, Vec<_>) = tables.iter().map(|t| (t.schema.as_str(), t.name.as_str())).unzip();
     let failed = |error: tokio_postgres::Error| translate(&error, "list the objects that belong to tables");
-    let rows = client.query(OBJECTS, &[&schemas, &names]).await.map_err(failed)?;
+    let rows = client.rows(OBJECTS, &[&schemas, &names]).await.map_err(failed)?;
     rows.iter().map(|row| Ok((row.try_get(0).map_err(failed)?, row.try_get(1).map_err(failed)?))).collect()
 }

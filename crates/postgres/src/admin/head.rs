@@ -9,7 +9,7 @@ use driftless_core::model::{Checkpoint, PartitionId};
 use tokio_postgres::Client;
 
 use crate::admin::history::{self, Fork};
-use crate::conn::{ReplicationConn, TextRow, translate};
+use crate::conn::{Query as _, ReplicationConn, TextRow, translate};
 use crate::wire::lsn::Lsn;
 
 /// What identifies a server and the connected database.
@@ -56,6 +56,25 @@ pub async fn identify(conn: &mut ReplicationConn) -> Result<Identity> {
     }
 }
 
+/// Returns `pg/<system identifier>/<the database's object id>` without a replication connection. `None` if the role may
+/// not read them, as with some managed services.
+pub(crate) async fn database_id(client: &Client) -> Result<Option<String>> {
+    const SQL: &str = "select c.system_identifier, d.oid \
+         from pg_catalog.pg_control_system() c, pg_catalog.pg_database d where d.datname = pg_catalog.current_database()";
+    let read = async {
+        let row = client.row(SQL, &[]).await?;
+        Ok::<_, tokio_postgres::Error>(Some(format!(
+            "pg/{}/{}",
+            row.try_get::<_, i64>(0)?.cast_unsigned(),
+            row.try_get::<_, u32>(1)?
+        )))
+    };
+    match read.await {
+        Err(error) if error.code().is_some() => Ok(None),
+        found => found.map_err(|error| translate(&error, "read the identity of the PostgreSQL server")),
+    }
+}
+
 /// Returns the column `at` of the first row.
 pub(super) fn column(rows: &[TextRow], at: usize) -> Option<&str> {
     rows.first()?.get(at)?.as_deref()
@@ -77,7 +96,7 @@ const END: &str = "ask a PostgreSQL server for the end of its WAL";
 
 /// Returns the head: the end of the server's flushed log, or of the replayed log on a standby.
 pub async fn flushed(client: &Client) -> Result<Lsn> {
-    let text: Result<String, _> = client.query_one_scalar(&format!("select ({FLUSHED})::pg_catalog.text"), &[]).await;
+    let text: Result<String, _> = client.value(&format!("select ({FLUSHED})::pg_catalog.text"), &[]).await;
     text.map_err(|error| translate(&error, END))?.parse()
 }
 
@@ -90,18 +109,19 @@ pub async fn flushed(client: &Client) -> Result<Lsn> {
 pub struct HeadTracker(Option<(String, Lsn)>);
 
 impl HeadTracker {
-    /// Asks the server for the position that a stream must reach. Use the same session for each call.
+    /// Asks the server for the position that a stream must reach.
     pub async fn ask(&mut self, client: &Client) -> Result<Lsn> {
-        // The snapshot changes whenever a transaction ends. `offset 0` makes the server read the end of the log only
-        // once.
+        // The snapshot changes whenever a transaction ends, and the start time with the server. `offset 0` makes the
+        // server read the end of the log only once.
         let sql = format!(
             "select ({FLUSHED})::pg_catalog.text, p.written::pg_catalog.text, \
                (pg_catalog.pg_walfile_name_offset(p.written)).file_offset, \
-               case when p.written is not null then pg_catalog.txid_current_snapshot()::pg_catalog.text end \
+               case when p.written is not null then pg_catalog.txid_current_snapshot()::pg_catalog.text \
+                 || pg_catalog.pg_postmaster_start_time() end \
              from (select case when not pg_catalog.pg_is_in_recovery() then pg_catalog.pg_current_wal_insert_lsn() end \
                as written offset 0) p"
         );
-        let row = match client.query_one(&sql, &[]).await {
+        let row = match client.row(&sql, &[]).await {
             Ok(row) => row,
             // A managed service may lack one of these functions. Then use the end of the flushed log.
             Err(error) if error.as_db_error().is_some() => return flushed(client).await,

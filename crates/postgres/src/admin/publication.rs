@@ -13,7 +13,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Row};
 
 use crate::admin::{TableName, quoted};
-use crate::conn::translate;
+use crate::conn::{Parameters, Query as _, translate};
 
 /// The state of a publication, as the catalog shows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -57,28 +57,29 @@ impl PublicationState {
 pub async fn inspect(client: &Client, name: &str) -> Result<Option<PublicationState>> {
     let read = async {
         // Columns that only later versions of PostgreSQL have are read through JSON, where a missing column is null.
-        let sql = "select oid, puballtables, pubinsert and pubupdate and pubdelete and pubtruncate and pubviaroot, \
-               oid || '.' || xmin::text from pg_catalog.pg_publication where pubname = $1";
-        let Some(row) = client.query_opt(sql, &[&name]).await? else { return Ok(None) };
-        let oid: u32 = row.try_get(0)?;
+        // Schemas are read through `pg_depend`, because version 14 has no `pg_publication_namespace`.
+        let own = "select puballtables, pubinsert and pubupdate and pubdelete and pubtruncate and pubviaroot, \
+               oid || '.' || xmin::text, array(select n.nspname::text from pg_catalog.pg_depend p \
+                 join pg_catalog.pg_depend s using (classid, objid) \
+                 join pg_catalog.pg_namespace n on (n.tableoid, n.oid) = (s.refclassid, s.refobjid) \
+                 where (p.refclassid, p.refobjid) = (pub.tableoid, pub.oid) order by 1) \
+             from pg_catalog.pg_publication pub where pubname = $1";
         let sql = "select n.nspname::text, c.relname::text, \
                coalesce(j->>'prqual', j->>'prattrs') is not null or coalesce((j->>'prexcept')::bool, false), r.oid \
              from pg_catalog.pg_publication_rel r join pg_catalog.pg_class c on c.oid = r.prrelid \
-               join pg_catalog.pg_namespace n on n.oid = c.relnamespace, lateral pg_catalog.to_jsonb(r) j where r.prpubid = $1";
+               join pg_catalog.pg_namespace n on n.oid = c.relnamespace, lateral pg_catalog.to_jsonb(r) j \
+             where r.prpubid = (select oid from pg_catalog.pg_publication where pubname = $1)";
+        let name: Parameters<'_> = &[&name];
+        let (row, published) = tokio::join!(client.first_row(own, name), client.rows(sql, name));
+        let Some(row) = row? else { return Ok(None) };
         let (mut tables, mut entries) = (BTreeMap::new(), BTreeMap::new());
-        for row in client.query(sql, &[&oid]).await? {
+        for row in published? {
             let table = TableName { schema: row.try_get(0)?, name: row.try_get(1)? };
             entries.insert(table.clone(), row.try_get(3)?);
             tables.insert(table, row.try_get(2)?);
         }
-        let mut schemas = Vec::new();
-        let has_schemas = "select pg_catalog.to_regclass('pg_catalog.pg_publication_namespace') is not null";
-        if client.query_one_scalar::<bool, _>(has_schemas, &[]).await? {
-            let sql = "select n.nspname::text from pg_catalog.pg_publication_namespace p \
-                 join pg_catalog.pg_namespace n on n.oid = p.pnnspid where p.pnpubid = $1";
-            schemas = client.query_scalar(sql, &[&oid]).await?;
-        }
-        let (all_tables, complete, version) = (row.try_get(1)?, row.try_get(2)?, row.try_get(3)?);
+        let (all_tables, complete, version, schemas) =
+            (row.try_get(0)?, row.try_get(1)?, row.try_get(2)?, row.try_get(3)?);
         Ok(Some(PublicationState { all_tables, schemas, complete, tables, version, entries }))
     };
     read.await.map_err(|error: tokio_postgres::Error| translate(&error, "inspect a publication"))
@@ -188,7 +189,7 @@ pub async fn version(client: &Client, name: &str) -> Result<String> {
            sum(pg_catalog.hashtextextended(r.oid || ' ' || r.prrelid::pg_catalog.regclass, 0)) \
            from pg_catalog.pg_publication_rel r where r.prpubid = p.oid), 0) \
          from pg_catalog.pg_publication p where p.pubname = $1), '')";
-    client.query_one_scalar(sql, &[&name]).await.map_err(|error| translate(&error, "inspect a publication"))
+    client.value(sql, &[&name]).await.map_err(|error| translate(&error, "inspect a publication"))
 }
 
 /// SQL condition: table `c` has no replica identity. As in the server (RelationGetIndexList), a key counts only if it
@@ -209,7 +210,7 @@ pub(crate) async fn keyless_tables(client: &Client, name: &str) -> Result<Vec<Ta
              select t.oid union select relid from pg_catalog.pg_partition_tree(t.oid)) leaf \
            join pg_catalog.pg_class c using (oid) where {NO_REPLICA_IDENTITY}) order by 1, 2"
     );
-    names(client.query(&sql, &[&name]).await)
+    names(client.rows(&sql, &[&name]).await)
 }
 
 /// Removes from the publication `name` all tables that have lost their key. While such a table is published, the server
@@ -260,7 +261,7 @@ pub(crate) async fn withdraw(client: &Client, (name, manage): (&str, bool), oid:
     withdraw_keyless(client, name, manage).await?;
     let sql = "select exists (select from pg_catalog.pg_publication_rel r \
          join pg_catalog.pg_publication p on p.oid = r.prpubid where p.pubname = $1 and r.prrelid = $2)";
-    let is_published: Result<bool, _> = client.query_one_scalar(sql, &[&name, &oid]).await;
+    let is_published: Result<bool, _> = client.value(sql, &[&name, &oid]).await;
     if !is_published.map_err(|error| translate(&error, "inspect a publication"))? {
         return Ok(());
     }
@@ -295,7 +296,7 @@ pub(crate) async fn without_identity(client: &Client, tables: &BTreeSet<TableNam
          n.nspname::text, c.relname::text from leaves join pg_catalog.pg_class c using (oid) join \
          pg_catalog.pg_namespace n on n.oid = c.relnamespace where {NO_REPLICA_IDENTITY} order by 1, 2"
     );
-    names(client.query(&sql, &[&schemas, &names_of]).await)
+    names(client.rows(&sql, &[&schemas, &names_of]).await)
 }
 
 fn names(rows: Result<Vec<Row>, tokio_postgres::Error>) -> Result<Vec<TableName>> {

@@ -7,7 +7,7 @@ use driftless_core::model::{Checkpoint, Layout};
 use tokio_postgres::error::SqlState;
 
 use super::{head, slot};
-use crate::conn::translate;
+use crate::conn::{Query as _, translate};
 use crate::wire::Lsn;
 use crate::{Endpoint, Options};
 
@@ -18,7 +18,7 @@ pub(crate) async fn lineage(endpoint: &Endpoint, options: &Options, identity: &s
         then pg_catalog.substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8) else '' end";
     let client = endpoint.borrow().await?;
     let (table, timeline): (u32, String) =
-        match client.query_one(SQL, &[]).await.and_then(|row| Ok((row.try_get(0)?, row.try_get(1)?))) {
+        match client.row(SQL, &[]).await.and_then(|row| Ok((row.try_get(0)?, row.try_get(1)?))) {
             // A managed service may lack these functions.
             Err(error)
                 if error.code() == Some(&SqlState::UNDEFINED_FUNCTION)
@@ -50,8 +50,8 @@ pub(crate) async fn sign(
     let client = endpoint.borrow().await?;
     let (flushed, slot) = (head::flushed(&client).await?, slot::inspect(&client, &options.slot()).await?);
     let failed = |error| translate(&error, "ask whether the server is a standby");
-    let is_lagging_standby = flushed < reached
-        && client.query_one_scalar("select pg_catalog.pg_is_in_recovery()", &[]).await.map_err(failed)?;
+    let is_lagging_standby =
+        flushed < reached && client.value("select pg_catalog.pg_is_in_recovery()", &[]).await.map_err(failed)?;
     client.give_back();
     if is_lagging_standby {
         // It may still get the rest from its primary, or from the archive.

@@ -3,7 +3,7 @@
 use driftless_core::error::Result;
 use driftless_core::model::Finding;
 
-use crate::conn::{text, translate};
+use crate::conn::{Query as _, text, translate};
 use crate::ddl::quote;
 use crate::{Endpoint, Options};
 
@@ -24,7 +24,7 @@ pub(crate) async fn findings(
     let (table, role) = (if options.is_audit { "events" } else { "kv" }, quote(user));
     let failed = |error| translate(&error, "read the rights of the auth servers' role");
     let client = endpoint.borrow().await?;
-    let row = client.query_opt(SQL, &[user, &table]).await.map_err(failed)?;
+    let row = client.first_row(SQL, &[user, &table]).await.map_err(failed)?;
     client.give_back();
     let lacks = |what: &str, advice| Finding::error(format!("role {role} of the auth servers {what}"), advice);
     let Some(row) = row else {

@@ -13,7 +13,7 @@ use tokio_postgres::{Client, Row};
 
 use crate::admin::head::{FLUSHED, column};
 use crate::admin::quoted;
-use crate::conn::{QueryError, ReplicationConn, translate};
+use crate::conn::{Query as _, QueryError, ReplicationConn, translate};
 use crate::ddl::literal;
 use crate::wire::lsn::Lsn;
 
@@ -108,7 +108,7 @@ pub async fn inspect(client: &Client, name: &str) -> Result<Option<SlotState>> {
            lateral pg_catalog.to_jsonb(s) j where s.slot_name = $1"
     );
     let read = async {
-        let Some(row) = client.query_opt(&sql, &[&name]).await? else { return Ok(None) };
+        let Some(row) = client.first_row(&sql, &[&name]).await? else { return Ok(None) };
         let pid: Option<i32> = row.try_get(3)?;
         let application: Option<String> = row.try_get(4)?;
         let lsn = |at| row.try_get::<_, Option<&str>>(at).map(|text| text.and_then(|text| text.parse().ok()));
@@ -148,7 +148,7 @@ pub(crate) async fn wait_until_free(client: &Client, name: &str, application_nam
         let Some((pid, _)) = reader.filter(|(_, reader)| reader.as_deref() == Some(application_name)) else {
             return Ok(state);
         };
-        match client.query(TERMINATE_SILENT_READER, &[pid]).await {
+        match client.rows(TERMINATE_SILENT_READER, &[pid]).await {
             // Without an SQLSTATE, the connection is broken. Otherwise wait, even if the role may not end the session.
             Err(error) if error.code().is_none() => {
                 return Err(translate(&error, "end the session of an earlier process"));
@@ -247,7 +247,7 @@ async fn blockers(monitor: &Client, pid: i32) -> Result<Vec<String>> {
     let sql = "select b.pid, extract(epoch from pg_catalog.now() - a.xact_start)::int8 \
          from pg_catalog.unnest(pg_catalog.pg_blocking_pids($1)) b(pid) \
          left join pg_catalog.pg_stat_activity a on a.pid = b.pid";
-    let rows = monitor.query(sql, &[&pid]).await.map_err(|error| translate(&error, "look up blocking sessions"))?;
+    let rows = monitor.rows(sql, &[&pid]).await.map_err(|error| translate(&error, "look up blocking sessions"))?;
     let describe = |row: &Row| match (row.try_get::<_, i32>(0).unwrap_or(0), row.try_get::<_, i64>(1).ok()) {
         (0, _) => "a prepared transaction (see pg_prepared_xacts)".to_owned(),
         (pid, Some(seconds)) => format!("process {pid} (open for {seconds} s)"),
@@ -259,7 +259,7 @@ async fn blockers(monitor: &Client, pid: i32) -> Result<Vec<String>> {
 /// Removes the slot `name`. Returns whether it existed.
 pub async fn drop(client: &Client, name: &str) -> Result<bool> {
     let sql = "select pg_catalog.pg_drop_replication_slot(slot_name) from pg_catalog.pg_replication_slots where slot_name = $1";
-    let rows = client.query(sql, &[&name]).await;
+    let rows = client.rows(sql, &[&name]).await;
     match rows.map_err(|error| translate(&error, format!("drop replication slot {name}"))) {
         Err(error) if error.code() == Some("55006") => {
             Err(Error::transient(format!("{error}; first stop the process that uses the slot")))

@@ -18,7 +18,7 @@ use tokio_postgres::Client;
 use crate::admin::head::{self, Identity};
 use crate::admin::slot::{self, SlotState};
 use crate::admin::{TableName, publication};
-use crate::conn::{Endpoint, Session, translate};
+use crate::conn::{Endpoint, Query as _, translate};
 use crate::options::Options;
 use crate::wire::lsn::Lsn;
 
@@ -56,9 +56,8 @@ pub async fn snapshot_position(
     tables: &[TableName],
     followed: bool,
 ) -> Result<SnapshotPosition> {
-    let client = endpoint.session(&Session::ADMIN).await?;
-    let publication = options.publication();
-    let mut conn = endpoint.replication().await?;
+    let (client, conn) = tokio::join!(endpoint.borrow(), endpoint.replication());
+    let (client, mut conn, publication) = (client?, conn?, options.publication());
     let identity = head::identify(&mut conn).await?;
     let name = options.slot();
     let state = if followed {
@@ -101,10 +100,13 @@ pub async fn snapshot_position(
         if has_transaction_older_than_publication(&client, &publication).await? {
             wait_until_visible(&client).await?;
         }
-        let published = publication::inspect(&client, &publication).await?;
-        let at = head::flushed(&client).await?;
-        wait_until_visible(&client).await?;
+        let (published, at, ()) = tokio::try_join!(
+            publication::inspect(&client, &publication),
+            head::flushed(&client),
+            wait_until_visible(&client)
+        )?;
         if publication::inspect(&client, &publication).await? == published {
+            client.give_back();
             return Ok(SnapshotPosition { identity, at, made_slot: !keep, published: published.unwrap_or_default() });
         }
     }
@@ -112,10 +114,11 @@ pub async fn snapshot_position(
 
 /// Returns the confirmed position of the stream's slot; `None` if the slot is missing or unusable.
 pub(crate) async fn confirmed_checkpoint(endpoint: &Endpoint, options: &Options) -> Result<Option<Checkpoint>> {
-    let client = endpoint.session(&Session::ADMIN).await?;
+    let client = endpoint.borrow().await?;
     let identity = head::identify(&mut endpoint.replication().await?).await?;
     let name = options.slot();
     let state = slot::inspect(&client, &name).await?;
+    client.give_back();
     let is_usable = usable(state.as_ref(), &name, &identity, endpoint)?;
     let confirmed = state.filter(|_| is_usable).and_then(|state| state.confirmed);
     Ok(confirmed.map(|at| identity.checkpoint(&name, at)))
@@ -157,7 +160,7 @@ async fn has_transaction_older_than_publication(client: &Client, publication: &s
              union all select r.xmin from pg_catalog.pg_publication_rel r \
                join pg_catalog.pg_publication p on p.oid = r.prpubid where p.pubname = $1) rows(altered), \
            pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot()) oldest";
-    client.query_one_scalar(sql, &[&publication]).await.map_err(|error| translate(&error, WAITING))
+    client.value(sql, &[&publication]).await.map_err(|error| translate(&error, WAITING))
 }
 
 /// Returns whether all open transactions end within `patience`. If they do, taking a pin would be quick.
@@ -171,7 +174,7 @@ pub(crate) async fn is_quick(client: &Client, patience: Duration) -> Result<bool
 const WAITING: &str = "wait for open transactions to end";
 
 async fn number(client: &Client, sql: &str) -> Result<Option<i64>> {
-    client.query_one_scalar(sql, &[]).await.map_err(|error| translate(&error, WAITING))
+    client.value(sql, &[]).await.map_err(|error| translate(&error, WAITING))
 }
 
 /// Allocates a new transaction id. All open transactions have lower ids. A snapshot's `xmax` gives no such guarantee,
@@ -212,6 +215,6 @@ pub(crate) async fn open_transactions(client: &Client) -> Result<Vec<String>> {
            from pg_catalog.pg_stat_activity where backend_xid is not null and pid <> pg_catalog.pg_backend_pid() \
          union all select 'prepared transaction in ' || database || ' (open for ' || \
            extract(epoch from now() - prepared)::int8 || ' s)' from pg_catalog.pg_prepared_xacts limit 20";
-    let rows = client.query(sql, &[]).await.map_err(|error| translate(&error, "look up open transactions"))?;
+    let rows = client.rows(sql, &[]).await.map_err(|error| translate(&error, "look up open transactions"))?;
     Ok(rows.iter().filter_map(|row| row.try_get(0).ok()).collect())
 }

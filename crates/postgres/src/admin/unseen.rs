@@ -11,7 +11,7 @@ use tokio_postgres::Client;
 
 use crate::admin::TableName;
 use crate::catalog::{self, Need, Pattern, Scope};
-use crate::conn::translate;
+use crate::conn::{Query as _, translate};
 use crate::shape::{Column, Generated, Shape};
 use crate::{ddl, sequence};
 
@@ -32,7 +32,7 @@ const RELATIONS: &str = "select n.nspname::text, c.relname::text, c.relkind::tex
 /// that the role may not read. (`driftless check` reports both kinds separately.)
 pub(crate) async fn of_source(client: &Client, patterns: &[Pattern], everything: bool) -> Result<Vec<Unseen>> {
     let mut all = Vec::new();
-    let rows = client.query(RELATIONS, &[]).await.map_err(|error| translate(&error, ATTEMPT))?;
+    let rows = client.rows(RELATIONS, &[]).await.map_err(|error| translate(&error, ATTEMPT))?;
     for row in &rows {
         let read = || Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?));
         let (schema, name, kind): (String, String, String) =
@@ -61,7 +61,7 @@ pub(crate) async fn of_source(client: &Client, patterns: &[Pattern], everything:
         }
     }
     let sql = "select count(*) from pg_catalog.pg_largeobject_metadata";
-    let count: Result<i64, _> = client.query_one_scalar(sql, &[]).await;
+    let count: Result<i64, _> = client.value(sql, &[]).await;
     let count = count.map_err(|error| translate(&error, ATTEMPT))?;
     if count > 0 {
         let what = format!(
@@ -123,11 +123,11 @@ async fn orphaned_tables(source: &Client, sink: &Client, patterns: &[Pattern]) -
     let is_there = async |client: &Client, table: &TableName| {
         let sql = "select exists(select from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace \
              where n.nspname = $1 and c.relname = $2)";
-        let exists: Result<bool, _> = client.query_one_scalar(sql, &[&table.schema, &table.name]).await;
+        let exists: Result<bool, _> = client.value(sql, &[&table.schema, &table.name]).await;
         exists.map_err(|error| translate(&error, ATTEMPT))
     };
     // The table `made_table` is missing until the first copy.
-    let made = sink.query("select name from driftless.made_table order by name", &[]).await.unwrap_or_default();
+    let made = sink.rows("select name from driftless.made_table order by name", &[]).await.unwrap_or_default();
     let names = made.iter().filter_map(|row| row.try_get::<_, String>(0).ok()?.parse::<TableName>().ok());
     let mut all = Vec::new();
     for table in names.filter(|table| catalog::covers(patterns, &table.schema, &table.name)) {
@@ -163,7 +163,7 @@ async fn check_generated_column(
         let only = if theirs.partition_key.is_some() { "" } else { "only " };
         let sql =
             format!("select count(*) from {only}{quoted} where {column}::text is distinct from ({expression})::text");
-        let counted: Result<i64, _> = sink.query_one_scalar(&sql, &[]).await;
+        let counted: Result<i64, _> = sink.value(&sql, &[]).await;
         differ = counted.map_err(|error| translate(&error, format!("compare column {name:?} of table {table}")))?;
     }
     let how = if is_ordinary { "an ordinary column" } else { "computed by another expression" };

@@ -17,8 +17,8 @@ use driftless_core::model::Layout;
 pub use pattern::{Pattern, covers};
 use tokio_postgres::Client;
 
+use crate::conn::Query as _;
 use crate::conn::errors::LOCKED;
-use crate::conn::translate;
 use crate::name::TableName;
 use crate::options::Options;
 use crate::shape::Shape;
@@ -277,14 +277,12 @@ pub(crate) async fn has_free_sequences(client: &Client, scope: &Scope) -> Result
 }
 
 async fn in_transaction<T>(client: &Client, work: impl Future<Output = Result<T>>) -> Result<T> {
-    let run = async |sql| client.batch_execute(sql).await.map_err(|error| translate(&error, "read the catalog"));
-    run("begin isolation level repeatable read read only").await?;
-    let result = work.await;
-    // If the connection is gone, the rollback fails too. Then return the first error, which says what happened.
-    let end = run("rollback").await;
+    client.send("begin isolation level repeatable read read only");
+    let result = Box::pin(work).await;
+    client.send("rollback");
     match result {
         Err(error) if error.code() == Some(LOCKED) => Err(locked(client).await.unwrap_or(error)),
-        result => result.and_then(|result| end.map(|()| result)),
+        result => result,
     }
 }
 
@@ -295,7 +293,7 @@ async fn locked(client: &Client) -> Option<Error> {
          from pg_locks l join pg_class c on c.oid = l.relation and c.relkind in ('r', 'p') \
          where l.granted and l.mode = 'AccessExclusiveLock' and l.pid <> pg_backend_pid() \
            and l.database = (select oid from pg_database where datname = current_database())";
-    let tables: String = client.query_one(sql, &[]).await.ok()?.try_get(0).ok()?;
+    let tables: String = client.row(sql, &[]).await.ok()?.try_get(0).ok()?;
     Some(Error::transient(format!(
         "cannot read the table definitions: other processes have locked {tables}; wait for the locks to be released, \
          or end those processes with pg_terminate_backend"

@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 
 use driftless_core::error::{Error, Result};
-use tokio_postgres::types::{FromSql, ToSql};
+use tokio_postgres::types::FromSql;
 use tokio_postgres::{Client, Row};
 
-use super::super::conn::translate;
 use super::super::name;
 use super::super::shape::{Column, Constraint, Generated, Identity, Index, Sequence, Shape};
 use super::key::{self, Candidate};
 use super::pattern::{Pattern, covers};
 use super::types::Types;
 use super::{Found, Need, Refusal};
+use crate::conn::{Parameters, Query as _, translate};
 
 const TABLES: &str = "
 select c.oid, n.nspname::text, c.relname::text, c.relkind::text, c.relreplident::text, c.relpersistence = 'u',
@@ -136,12 +136,12 @@ pub(super) fn letter(row: &Row, index: usize) -> Result<char> {
     Ok(get::<&str>(row, index)?.chars().next().unwrap_or_default())
 }
 
-pub(super) async fn query(client: &Client, sql: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>> {
-    client.query(sql, parameters).await.map_err(|error| translate(&error, "read the catalog"))
+pub(super) async fn query(client: &Client, sql: &str, parameters: Parameters<'_>) -> Result<Vec<Row>> {
+    client.rows(sql, parameters).await.map_err(|error| translate(&error, "read the catalog"))
 }
 
 async fn one(client: &Client, sql: &str) -> Result<Row> {
-    client.query_one(sql, &[]).await.map_err(|error| translate(&error, "read the catalog"))
+    client.row(sql, &[]).await.map_err(|error| translate(&error, "read the catalog"))
 }
 
 /// Returns `server_version_num`.
@@ -264,31 +264,39 @@ pub(super) async fn named(client: &Client, shapes: &[Shape]) -> Result<Vec<u32>>
 
 /// Reads the definitions of the tables `oids`, sorted by name. Empties the search path for the rest of the transaction.
 pub(super) async fn tables(client: &Client, oids: &[u32], need: Need) -> Result<Found> {
-    let empty = client.batch_execute("set local search_path to ''").await;
-    empty.map_err(|error| translate(&error, "read the catalog"))?;
-    let columns = query(client, COLUMNS, &[&oids]).await?;
-    let type_oids: Vec<u32> = columns.iter().map(|row| get(row, 3)).collect::<Result<_>>()?;
-    let types = Types::read(client, type_oids).await?;
+    client.send("set local search_path to ''");
+    let ask = |sql| async move { query(client, sql, &[&oids]).await };
+    let (columns, indexes, constraints, sequences, extensions, tables, types) = tokio::join!(
+        ask(COLUMNS),
+        ask(INDEXES),
+        ask(CONSTRAINTS),
+        ask(SEQUENCES),
+        ask(EXTENSIONS),
+        ask(TABLES),
+        Types::read(client, oids)
+    );
+    let (columns, indexes, constraints, sequences, extensions, tables, types) =
+        (columns?, indexes?, constraints?, sequences?, extensions?, tables?, types?);
     let mut parts: BTreeMap<u32, Parts> = BTreeMap::new();
     let of = |row: &Row| get::<u32>(row, 0);
     for row in &columns {
         parts.entry(of(row)?).or_default().column(row, &types)?;
     }
-    for row in &query(client, INDEXES, &[&oids]).await? {
+    for row in &indexes {
         parts.entry(of(row)?).or_default().index(row)?;
     }
-    for row in &query(client, CONSTRAINTS, &[&oids]).await? {
+    for row in &constraints {
         let constraint = Constraint { name: get(row, 1)?, kind: letter(row, 2)?, definition: get(row, 3)? };
         parts.entry(of(row)?).or_default().shape.constraints.push(constraint);
     }
-    for row in &query(client, SEQUENCES, &[&oids]).await? {
+    for row in &sequences {
         parts.entry(of(row)?).or_default().shape.sequences.push(sequence(row)?);
     }
-    for row in &query(client, EXTENSIONS, &[&oids]).await? {
+    for row in &extensions {
         parts.entry(of(row)?).or_default().shape.extensions.push((get(row, 1)?, get(row, 2)?));
     }
     let mut found = Found::default();
-    for row in &query(client, TABLES, &[&oids]).await? {
+    for row in &tables {
         match parts.remove(&of(row)?).unwrap_or_default().finish(row, need)? {
             Ok(shape) => found.tables.push(shape),
             Err(refusal) => found.refused.push(refusal),

@@ -52,7 +52,7 @@ from pg_type t
   left join pg_type b on b.oid = t.typbasetype
   left join pg_collation co on co.oid = t.typcollation
   left join pg_namespace cn on cn.oid = co.collnamespace
-where t.oid = any($1)";
+where t.oid = any($1 || array(select atttypid from pg_attribute where attrelid = any($2) and attnum > 0))";
 
 /// A type, as the catalog describes it.
 #[derive(Clone, Debug, Default)]
@@ -85,18 +85,15 @@ pub(crate) struct Type {
 pub(crate) struct Types(BTreeMap<u32, Type>);
 
 impl Types {
-    /// Reads the types `oids` and the types that they consist of.
-    pub(crate) async fn read(client: &Client, oids: impl IntoIterator<Item = u32>) -> Result<Self> {
-        let mut types = BTreeMap::new();
-        let mut unread: Vec<u32> = oids.into_iter().collect();
+    /// Reads the types of the columns of `tables`, and the types that they consist of.
+    pub(crate) async fn read(client: &Client, mut tables: &[u32]) -> Result<Self> {
+        let (mut types, mut unread) = (BTreeMap::new(), Vec::<u32>::new());
         for _ in 0..MAX_DEPTH {
-            unread.sort_unstable();
-            unread.dedup();
             unread.retain(|oid| *oid != 0 && !types.contains_key(oid));
-            if unread.is_empty() {
+            if unread.is_empty() && tables.is_empty() {
                 break;
             }
-            let rows = query(client, SQL, &[&unread]).await?;
+            let rows = query(client, SQL, &[&unread, &std::mem::take(&mut tables)]).await?;
             unread.clear();
             for row in &rows {
                 let one = of_row(row)?;

@@ -12,30 +12,35 @@ use driftless_core::error::{Error, Fault, Result};
 use driftless_core::timing::Limits;
 use driftless_core::yaml::Secret;
 use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
 
 use crate::conn::auth::Credentials;
 use crate::conn::conninfo::{ConnInfo, Host, SslMode, Target, TargetSession};
 use crate::conn::dial::{self, Encryption, Failure};
 use crate::conn::login::{DriverLogin, Login, Role, WireLogin};
+use crate::conn::pool::{Borrowed, Pool};
+use crate::conn::query::Query as _;
 use crate::conn::replication::ReplicationConn;
 use crate::conn::session::Session;
-use crate::conn::spare::{Borrowed, Spare};
 use crate::conn::stream::Stream;
 use crate::conn::tls::TlsSetup;
-use crate::conn::{passfile, service, token};
+use crate::conn::{passfile, service, token, translate};
 use crate::options::{AuthMode, Options};
 
 /// A PostgreSQL database to connect to: the parsed connection string, and how to log in. Cheap to clone.
 #[derive(Clone)]
 pub struct Endpoint(Arc<Inner>);
 
+#[derive(Clone)]
 struct Inner {
     info: ConnInfo,
     auth: AuthMode,
     application_name: String,
     /// The connection string as configured. driftless rereads its `${file:…}` references to get a rotated password.
     configured: Option<Secret>,
-    spare: Spare<Client>,
+    pool: Pool,
+    /// Tells the sessions of this endpoint from others in the pool.
+    login: Arc<str>,
     limits: Limits,
 }
 
@@ -52,17 +57,22 @@ impl Endpoint {
 
     fn of(options: &Options, conn_string: &str) -> Result<Self> {
         let configured = options.secrets.iter().find(|secret| secret.reveal() == conn_string).cloned();
-        Ok(Self::build(parse(conn_string)?, options.auth_mode, &options.pipeline, configured, options.timing.limits))
+        let plain = Self::from_info(parse(conn_string)?, options.auth_mode, &options.pipeline);
+        let (pool, login) = (options.pool.clone(), format!("{} {conn_string}", options.pipeline).into());
+        Ok(Self(Arc::new(Inner {
+            configured,
+            pool,
+            login,
+            limits: options.timing.limits,
+            ..Arc::unwrap_or_clone(plain.0)
+        })))
     }
 
     /// Creates an endpoint from a parsed connection string.
-    pub fn from_info(info: ConnInfo, auth: AuthMode, stream: &str) -> Self {
-        Self::build(info, auth, stream, None, Limits::default())
-    }
-
-    fn build(info: ConnInfo, auth: AuthMode, stream: &str, configured: Option<Secret>, limits: Limits) -> Self {
-        let application_name = info.application_name.clone().unwrap_or_else(|| format!("driftless {stream}"));
-        Self(Arc::new(Inner { info, auth, limits, application_name, configured, spare: Spare::default() }))
+    pub fn from_info(info: ConnInfo, auth: AuthMode, pipeline: &str) -> Self {
+        let application_name = info.application_name.clone().unwrap_or_else(|| format!("driftless {pipeline}"));
+        let (limits, configured, pool, login) = Default::default();
+        Self(Arc::new(Inner { info, auth, application_name, configured, pool, login, limits }))
     }
 
     /// Returns how long the server may take to answer.
@@ -73,15 +83,7 @@ impl Endpoint {
     /// Returns the endpoint of another database on the same server.
     pub fn to_database(&self, name: &str) -> Self {
         let info = ConnInfo { dbname: name.to_owned(), ..self.0.info.clone() };
-        let (application_name, configured) = (self.0.application_name.clone(), self.0.configured.clone());
-        Self(Arc::new(Inner {
-            info,
-            auth: self.0.auth,
-            limits: self.0.limits,
-            application_name,
-            configured,
-            spare: Spare::default(),
-        }))
+        Self(Arc::new(Inner { info, pool: Pool::default(), ..(*self.0).clone() }))
     }
 
     /// Returns the parsed connection string.
@@ -98,19 +100,39 @@ impl Endpoint {
     /// until the client is dropped. Errors of certificates, tokens and logins are [`Fault::Refused`], because they
     /// can be temporary while credentials are rotated.
     pub async fn session(&self, session: &Session) -> Result<Client> {
-        let (client, settings) = self.try_servers(&DriverLogin).await.map_err(Error::blame_server)?;
-        session.prepare(&client, &settings).await?;
-        Ok(client)
+        Ok(self.log_in(session).await?.0)
     }
 
-    /// Returns a session with the settings [`Session::ADMIN`], for a short query that changes nothing.
-    pub async fn borrow(&self) -> Result<Borrowed<Client>> {
-        self.0.spare.borrow(self.session(&Session::ADMIN), |client| client).await
+    /// Also returns the id of the server process.
+    async fn log_in(&self, session: &Session) -> Result<(Client, i32)> {
+        let (client, text_settings) = self.connect(&DriverLogin).await?;
+        let settings = format!("{text_settings}; {}", session.statements());
+        let (set, pid) =
+            tokio::join!(client.batch_execute(&settings), client.value("select pg_catalog.pg_backend_pid()", &[]));
+        let pid = set.and(pid).map_err(|error| translate(&error, "prepare a session with PostgreSQL"))?;
+        Ok((client, pid))
+    }
+
+    /// Returns an idle session, or else a new one, with the settings [`Session::ADMIN`].
+    pub async fn borrow(&self) -> Result<Borrowed> {
+        self.borrow_as(Session::ADMIN).await
+    }
+
+    /// The same with other `settings`.
+    pub(crate) async fn borrow_as(&self, settings: Session) -> Result<Borrowed> {
+        let Inner { pool, login, .. } = &*self.0;
+        let Some(mut session) = pool.take(login) else {
+            return Ok(pool.adopt(login, settings, self.log_in(&settings).await?));
+        };
+        if std::mem::replace(&mut session.settings, settings) != settings {
+            session.send(&settings.statements());
+        }
+        Ok(session)
     }
 
     /// Connects to the database in replication mode.
     pub async fn replication(&self) -> Result<ReplicationConn> {
-        let mut conn = self.connect_without_driver(true).await?;
+        let mut conn = self.connect(&WireLogin { replication: true }).await?;
         let settings = Session::text_settings(|name| conn.parameters.get(name).map(String::as_str));
         let prepared = conn.simple_query(&settings).await;
         prepared.map_err(|error| error.during("prepare a replication connection to PostgreSQL"))?;
@@ -119,11 +141,17 @@ impl Endpoint {
 
     /// Connects without the driver and without replication mode. The check for a connection pooler needs this.
     pub async fn plain(&self) -> Result<ReplicationConn> {
-        self.connect_without_driver(false).await
+        self.connect(&WireLogin { replication: false }).await
     }
 
-    async fn connect_without_driver(&self, replication: bool) -> Result<ReplicationConn> {
-        Box::pin(self.try_servers(&WireLogin { replication })).await.map_err(Error::blame_server)
+    async fn connect<L: Login>(&self, login: &L) -> Result<L::Conn> {
+        loop {
+            match Box::pin(self.try_servers(login)).await {
+                // Our own idle sessions may have taken the last places.
+                Err(error) if error.code() == Some(SqlState::TOO_MANY_CONNECTIONS.code()) && self.0.pool.clear() => {}
+                connected => return connected.map_err(Error::blame_server),
+            }
+        }
     }
 
     async fn try_servers<L: Login>(&self, login: &L) -> Result<L::Conn> {

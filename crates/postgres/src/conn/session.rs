@@ -6,10 +6,6 @@
 
 use std::time::Duration;
 
-use driftless_core::error::Result;
-use tokio_postgres::Client;
-
-use crate::conn::errors::translate;
 use crate::conn::replication::version_num;
 
 /// Settings of one session. `None` means no timeout, whatever the server's default is.
@@ -75,18 +71,16 @@ impl Session {
         sql
     }
 
-    /// Applies all settings to the session of `client`, in one round trip. `text_settings` is what
-    /// [`Self::text_settings`] returned.
-    pub(super) async fn prepare(&self, client: &Client, text_settings: &str) -> Result<()> {
+    /// Returns the statements that apply these settings.
+    pub(super) fn statements(&self) -> String {
         let ms = |limit: Option<Duration>| limit.map_or(0, |limit| limit.as_millis());
-        let sql = format!(
-            "{text_settings}; set statement_timeout = {}; set lock_timeout = {}; \
+        format!(
+            "set statement_timeout = {}; set lock_timeout = {}; \
              set idle_in_transaction_session_timeout = {}; set default_transaction_read_only = {}",
             ms(self.statement),
             ms(self.lock),
             ms(self.idle_in_transaction),
             if self.read_only { "on" } else { "off" },
-        );
-        client.batch_execute(&sql).await.map_err(|error| translate(&error, "prepare a session with PostgreSQL"))
+        )
     }
 }

@@ -14,7 +14,7 @@ use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Finding, Layout, Table};
 use tokio_postgres::error::SqlState;
 
-use crate::conn::translate;
+use crate::conn::{Query as _, translate};
 use crate::shape::{Column, Shape};
 use crate::sink::dry_run::dry_run;
 use crate::sink::{indexes, names};
@@ -292,7 +292,7 @@ async fn create_table(session: &Session, shape: &Shape, load: bool) -> Result<()
     }
     let text = "insert into driftless.made_table (name, settled) values ($1, $2) \
         on conflict (name) do update set settled = excluded.settled";
-    session.client.execute(text, &[&shape.full_name(), &!load]).await.map_err(broken)?;
+    session.client.rows(text, &[&shape.full_name(), &!load]).await.map_err(broken)?;
     session.client.batch_execute("commit").await.map_err(broken)?;
     tracing::info!(table = %shape.full_name(), "created the table in the destination");
     if !shape.invalid.is_empty() {
@@ -322,7 +322,7 @@ pub(crate) async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> 
         return Ok(());
     }
     let session = Session::open(destination).await?;
-    let waiting = session.client.query_scalar("select name from driftless.made_table where not settled", &[]).await;
+    let waiting = session.client.values("select name from driftless.made_table where not settled", &[]).await;
     let waiting: Vec<String> =
         waiting.map_err(|error| translate(&error, "look up which tables of the destination still need their keys"))?;
     for table in tables.iter().filter(|table| !table.is_pseudo()) {
@@ -341,7 +341,7 @@ pub(crate) async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> 
         destination.tables_changed();
         if refused.is_empty() {
             let text = "update driftless.made_table set settled = true where name = $1";
-            session.client.execute(text, &[&shape.full_name()]).await.map_err(broken)?;
+            session.client.rows(text, &[&shape.full_name()]).await.map_err(broken)?;
         } else {
             tracing::warn!(
                 table = %shape.full_name(),

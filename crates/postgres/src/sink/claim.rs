@@ -20,19 +20,19 @@ use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use super::{keepalive, ledger};
-use crate::conn::translate;
+use crate::conn::{Parameters, Query as _, translate};
 use crate::writer::destination::Destination;
 use crate::writer::fence::{HOLD, end_sessions};
 use crate::writer::lane::PgLane;
-use crate::writer::session::Session;
+use crate::writer::session::{Session, refuse_standby};
 
 /// Takes the lock that serializes the claims of pipeline `$1`. If `$1` is empty, takes the lock for creating driftless'
 /// own tables.
 pub(super) const LOCK: &str = "select pg_advisory_xact_lock(hashtext('driftless'), hashtext($1))";
 /// LIMIT: timeouts of the transaction in which a claim holds its locks. They are short, so that a suspended process
 /// does not keep the locks for long.
-pub(super) const BEGIN: &str =
-    "begin; set local lock_timeout = '2s'; set local idle_in_transaction_session_timeout = '20s'";
+pub(super) const BEGIN: &str = "begin isolation level read committed; set local synchronous_commit = on; \
+    set local lock_timeout = '2s'; set local idle_in_transaction_session_timeout = '20s'";
 /// LIMIT: how long a claim retries while another session keeps taking the locks that it needs.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -84,10 +84,8 @@ async fn create_tables(session: &Session, layout: Layout) -> Result<()> {
     let client = &session.client;
     let broken = |error| translate(&error, "create the schema `driftless` and its tables in the destination");
     if !ledger::is_complete(client).await? {
-        client.batch_execute("begin").await.map_err(broken)?;
-        client.query(LOCK, &[&""]).await.map_err(broken)?;
-        client.batch_execute(ledger::CREATE).await.map_err(broken)?;
-        client.batch_execute("commit").await.map_err(broken)?;
+        client.run_all(&[("begin", &[]), (LOCK, &[&""])]).await.map_err(broken)?;
+        client.batch_execute(&format!("{}; commit", ledger::CREATE)).await.map_err(broken)?;
     }
     if layout == Layout::Cluster {
         super::teleport::create_tables(session).await?;
@@ -109,7 +107,7 @@ pub(crate) async fn decide(
     if layout != Layout::Raw && known.is_none() && ledger::is_complete(&session.client).await? {
         let text = "select name from driftless.pipeline where manifest->>'target' = $1";
         let writers: Vec<String> =
-            session.client.query_scalar(text, &[&target]).await.map_err(|error| translate(&error, claim))?;
+            session.client.values(text, &[&target]).await.map_err(|error| translate(&error, claim))?;
         refuse_neighbours(claim, &format!("table {target} of the destination"), writers)?;
     }
     // A later claim may have the flag only because of another pipeline, which need not stay; see `ledger::inspect`.
@@ -125,13 +123,14 @@ async fn raise_epoch(session: &Session, layout: Layout, claim: &Claim) -> Result
         create_tables(session, layout).await?;
         // Do this before taking the lock: the previous owner may hold it in a transaction that never ends.
         end_previous_sessions(client, claim, &expected).await?;
-        client.batch_execute(BEGIN).await.map_err(broken)?;
         let taken = under_lock(session, layout, claim).await;
-        client.batch_execute(if taken.is_ok() { "commit" } else { "rollback" }).await.map_err(broken)?;
-        match taken {
+        match taken.inspect_err(|_| client.send("rollback")) {
             Ok(taken) => {
                 let (pipeline, lane) = (claim.pipeline.as_str(), i32::from(claim.lane));
-                client.execute(keepalive::DELETE_OLDER, &[&pipeline, &lane]).await.map_err(broken)?;
+                client
+                    .run_all(&[("commit", &[]), (keepalive::DELETE_OLDER, &[&pipeline, &lane])])
+                    .await
+                    .map_err(broken)?;
                 return Ok(taken);
             }
             Err(error) if error.code() != Some(SqlState::LOCK_NOT_AVAILABLE.code()) => return Err(error),
@@ -153,17 +152,17 @@ async fn end_previous_sessions(client: &Client, claim: &Claim, takeover: &Takeov
     }
 }
 
-/// Does the part of a claim that needs the locks.
+/// Begins a transaction, and does the part of a claim that needs the locks.
 async fn under_lock(session: &Session, layout: Layout, claim: &Claim) -> Result<Takeover> {
     let (client, pipeline) = (&session.client, claim.pipeline.as_str());
     let broken = |error| translate(&error, claim);
-    client.query(LOCK, &[&pipeline]).await.map_err(broken)?;
     let text = "select from driftless.lane where pipeline = $1 and lane = $2 for update";
-    client.query(text, &[&pipeline, &i32::from(claim.lane)]).await.map_err(broken)?;
-    let known = ledger::read(client, &claim.pipeline).await?;
+    let lock = async { client.run_all(&[(LOCK, &[&pipeline]), (text, &[&pipeline, &i32::from(claim.lane)])]).await };
+    let (begun, locked, known) = tokio::join!(client.batch_execute(BEGIN), lock, ledger::read(client, &claim.pipeline));
+    let known = begun.and(locked).map_err(broken).and(known)?;
     if known.is_none() {
         // Of two new pipelines for one table, the second must see the first.
-        client.query(LOCK, &[&""]).await.map_err(broken)?;
+        client.rows(LOCK, &[&""]).await.map_err(broken)?;
         // An operator may have deleted a damaged manifest, and left its lanes.
         ledger::delete_lanes(client, pipeline).await.map_err(broken)?;
     }
@@ -180,41 +179,52 @@ async fn record_claim(client: &Client, claim: &Claim, takeover: &Takeover) -> Re
     if takeover.resets {
         ledger::delete_lanes(client, pipeline).await?;
     }
-    client.execute(keepalive::INSERT, &[&pipeline, &lane, &epoch]).await?;
-    let text = format!(
+    let hold = format!(
         "insert into driftless.lane (pipeline, lane, epoch, backend_pid) values ($1::text, $2::int, $3, \
          pg_backend_pid()) on conflict (pipeline, lane) do update set epoch = $3, backend_pid = pg_backend_pid(), \
          refreshed = now() returning {HOLD}"
     );
-    client.execute(&text, &[&pipeline, &lane, &epoch]).await?;
+    let manifest = "insert into driftless.pipeline values ($1, $2::text::json) \
+        on conflict (name) do update set manifest = excluded.manifest";
+    let key: Parameters<'_> = &[&pipeline, &lane, &epoch];
+    client
+        .run_all(&[(keepalive::INSERT, key), (&hold, key), (manifest, &[&pipeline, &takeover.record.manifest()])])
+        .await?;
     if takeover.creates {
         for (partition, position) in takeover.lane.checkpoint.iter() {
             let text = "insert into driftless.position (pipeline, lane, partition, position) values ($1, $2, $3, $4)";
-            client.execute(text, &[&pipeline, &lane, &partition.as_str(), &position.to_string()]).await?;
+            client.rows(text, &[&pipeline, &lane, &partition.as_str(), &position.to_string()]).await?;
         }
     }
-    let text = "insert into driftless.pipeline values ($1, $2::text::json) \
-        on conflict (name) do update set manifest = excluded.manifest";
-    client.execute(text, &[&pipeline, &takeover.record.manifest()]).await.map(drop)
+    Ok(())
 }
 
 /// Replaces the control record: see [`driftless_core::control::ControlStore::swap`].
 pub(crate) async fn swap_control(destination: &Destination, seen: Option<&str>, new: &str) -> Result<bool> {
-    let session = Session::open(destination).await?;
-    let (client, broken) = (&session.client, |error| translate(&error, "write the control record"));
-    client.batch_execute(BEGIN).await.map_err(broken)?;
+    let session = destination.endpoint.borrow().await?;
+    let (client, broken) = (&*session, |error| translate(&error, "write the control record"));
     // With this lock, `forget` cannot drop the schema in the meantime.
-    client.query(LOCK, &[&""]).await.map_err(broken)?;
-    if !ledger::is_complete(client).await? {
+    let (primary, begun, locked, is_complete) = tokio::join!(
+        refuse_standby(client),
+        client.batch_execute(BEGIN),
+        client.rows(LOCK, &[&""]),
+        ledger::is_complete(client)
+    );
+    if !primary.and(begun.and(locked).map_err(broken)).and(is_complete)? {
         client.batch_execute(ledger::CREATE).await.map_err(broken)?;
     }
     let written = match seen {
         Some(seen) => {
-            client.execute("update driftless.control set record = $1 where record = $2", &[&new, &seen]).await
+            client.rows("update driftless.control set record = $1 where record = $2 returning id", &[&new, &seen]).await
         }
-        None => client.execute("insert into driftless.control values (1, $1) on conflict do nothing", &[&new]).await,
+        None => {
+            client
+                .rows("insert into driftless.control values (1, $1) on conflict do nothing returning id", &[&new])
+                .await
+        }
     };
-    let is_written = written.map_err(broken)? == 1;
+    let is_written = !written.map_err(broken)?.is_empty();
     client.batch_execute(if is_written { "commit" } else { "rollback" }).await.map_err(broken)?;
+    session.give_back();
     Ok(is_written)
 }

@@ -10,7 +10,7 @@ use driftless_core::error::Result;
 use driftless_core::model::Finding;
 use tokio_postgres::error::SqlState;
 
-use crate::conn::translate;
+use crate::conn::{Query as _, translate};
 use crate::ddl;
 use crate::shape::Shape;
 use crate::writer::session::Session;
@@ -60,7 +60,7 @@ async fn grant(session: &Session, shape: &Shape) -> Result<String> {
     let sql = "select case when pg_catalog.to_regnamespace(quote_ident($1)) is null \
             then format('grant create on database %I to %I', current_database(), current_user) \
             else format('grant usage, create on schema %I to %I', $1, current_user) end";
-    let statement = session.client.query_one_scalar(sql, &[&shape.schema]).await;
+    let statement = session.client.value(sql, &[&shape.schema]).await;
     statement.map_err(|error| translate(&error, "look up which grant the role lacks"))
 }
 

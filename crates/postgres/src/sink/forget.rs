@@ -10,9 +10,9 @@ use driftless_core::model::{PipelineId, PipelineRecord};
 use tokio_postgres::Client;
 
 use super::{claim, ledger};
-use crate::conn::translate;
+use crate::conn::{Query as _, translate};
 use crate::writer::destination::Destination;
-use crate::writer::session::Session;
+use crate::writer::session::refuse_standby;
 
 const MAY_DROP_SCHEMA: &str = "\
     select not exists (select from driftless.pipeline) and not exists (select from driftless.control) \
@@ -22,9 +22,10 @@ const MAY_DROP_SCHEMA: &str = "\
 
 /// Removes the records of a pipeline: see [`driftless_core::sink::Sink::forget`].
 pub async fn forget(destination: &Destination, pipeline: &PipelineId, seen: &PipelineRecord) -> Result<()> {
-    let session = Session::open(destination).await?;
-    let client = &session.client;
-    if !ledger::is_complete(client).await? {
+    let session = destination.endpoint.borrow().await?;
+    let client = &*session;
+    let (primary, is_complete) = tokio::join!(refuse_standby(client), ledger::is_complete(client));
+    if !primary.and(is_complete)? {
         return Ok(());
     }
     let broken = |error| translate(&error, format!("forget pipeline {pipeline}"));
@@ -32,6 +33,7 @@ pub async fn forget(destination: &Destination, pipeline: &PipelineId, seen: &Pip
     let removed = remove(client, pipeline, seen).await;
     let end = if removed.is_ok() { "commit" } else { "rollback" };
     client.batch_execute(end).await.map_err(broken)?;
+    session.give_back();
     removed
 }
 
@@ -39,15 +41,13 @@ async fn remove(client: &Client, pipeline: &PipelineId, seen: &PipelineRecord) -
     let broken = |error| translate(&error, format!("forget pipeline {pipeline}"));
     // Take the locks in the same order as a claim, to avoid a deadlock: first the pipeline's lock, then the lock for
     // creating records.
-    for name in [pipeline.as_str(), ""] {
-        client.query(claim::LOCK, &[&name]).await.map_err(broken)?;
-    }
+    client.run_all(&[(claim::LOCK, &[&pipeline.as_str()]), (claim::LOCK, &[&""])]).await.map_err(broken)?;
     if let Some(record) = ledger::read(client, pipeline).await? {
         refuse_if_claimed(pipeline, seen, &record)?;
     }
     ledger::delete_lanes(client, pipeline.as_str()).await.map_err(broken)?;
-    client.execute("delete from driftless.pipeline where name = $1", &[&pipeline.as_str()]).await.map_err(broken)?;
-    if client.query_one_scalar::<bool, _>(MAY_DROP_SCHEMA, &[]).await.map_err(broken)? {
+    client.rows("delete from driftless.pipeline where name = $1", &[&pipeline.as_str()]).await.map_err(broken)?;
+    if client.value::<bool>(MAY_DROP_SCHEMA, &[]).await.map_err(broken)? {
         client.batch_execute("drop schema driftless cascade").await.map_err(broken)?;
     }
     Ok(())

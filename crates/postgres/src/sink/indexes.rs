@@ -7,7 +7,7 @@
 use driftless_core::error::Result;
 use driftless_core::model::Finding;
 
-use crate::conn::translate;
+use crate::conn::{Query as _, translate};
 use crate::ddl;
 use crate::shape::{Constraint, Shape};
 use crate::writer::session::{Session, get};
@@ -24,7 +24,7 @@ const INDEXES: &str = "\
 /// # Errors
 /// Connection errors.
 pub(crate) async fn differences(session: &Session, target: &Target, shape: &Shape) -> Result<Vec<Finding>> {
-    let found = session.client.query(INDEXES, &[&target.oid]).await;
+    let found = session.client.rows(INDEXES, &[&target.oid]).await;
     let found = found.map_err(|error| translate(&error, format!("look up the indexes of table {:?}", target.name)))?;
     let found = found.iter().map(|row| Ok((get(row, 0)?, get(row, 1)?, get(row, 2)?)));
     let found: Vec<(String, String, bool)> = found.collect::<Result<_>>()?;

@@ -13,7 +13,7 @@ use driftless_core::error::Result;
 use driftless_core::model::{LaneRecord, PartitionId, PipelineId, PipelineRecord};
 use tokio_postgres::Client;
 
-use crate::conn::translate;
+use crate::conn::{Parameters, Query as _, translate};
 use crate::writer::session::{get, unsigned};
 
 /// Creates the schema `driftless` and its tables, unless they exist. Avoids `create schema if not exists`, which fails
@@ -44,7 +44,7 @@ const BEGIN_READ: &str = "begin isolation level repeatable read read only; set l
 /// Returns two flags: whether the tables with the pipelines' records exist, and whether the keepalive table exists.
 /// The keepalive table holds nothing that must last, and the next claim creates it again.
 async fn present(client: &Client) -> Result<(bool, bool)> {
-    let row = client.query_one(PRESENT, &[]).await;
+    let row = client.row(PRESENT, &[]).await;
     let row = row.map_err(|error| translate(&error, "look for driftless' records in the destination"))?;
     Ok((get(&row, 0)?, get(&row, 1)?))
 }
@@ -73,7 +73,7 @@ const FEEDER: &str = "\
 /// # Errors
 /// Connection errors.
 pub(crate) async fn feeder(client: &Client, prefix: &str) -> Result<Option<String>> {
-    match client.query_opt(FEEDER, &[&prefix]).await {
+    match client.first_row(FEEDER, &[&prefix]).await {
         Ok(row) => row.map(|row| get(&row, 0)).transpose(),
         Err(error) if error.code().is_some() => Ok(None),
         Err(error) => Err(translate(&error, "look for a pipeline that writes into the source")),
@@ -90,44 +90,46 @@ pub async fn inspect(client: &Client, pipeline: &PipelineId) -> Result<Option<Pi
     if !has_records {
         return Ok(None);
     }
-    client.batch_execute(BEGIN_READ).await.map_err(broken)?;
-    let mut record = read(client, pipeline).await?;
-    // Raw pipelines have no table of their own. Another one that began with `force` may have written into theirs.
-    if let Some(record) = record.as_mut().filter(|record| record.target.is_empty() && !record.foreign) {
-        let text = "select from driftless.pipeline where manifest->>'foreign' = 'true'";
-        record.foreign = !client.query_typed(text, &[]).await.map_err(broken)?.is_empty();
-    }
-    if let Some(record) = record.as_mut().filter(|_| has_keepalives) {
-        let name = pipeline.as_str();
+    client.send(BEGIN_READ);
+    let keepalives = async {
         let text = "select lane, epoch, beat from driftless.beat where pipeline = $1";
-        for row in client.query(text, &[&name]).await.map_err(broken)? {
-            let (lane, epoch): (i32, i64) = (get(&row, 0)?, get(&row, 1)?);
-            let lane = usize::try_from(lane).ok().and_then(|lane| record.lanes.get_mut(lane));
-            if let Some(lane) = lane.filter(|lane| i64::try_from(lane.epoch) == Ok(epoch)) {
-                lane.keepalive = unsigned(get(&row, 2)?)?;
-            }
+        if has_keepalives { client.rows(text, &[&pipeline.as_str()]).await } else { Ok(Vec::new()) }
+    };
+    let forced = client.rows("select from driftless.pipeline where manifest->>'foreign' = 'true'", &[]);
+    let (record, keepalives, forced) = tokio::join!(read(client, pipeline), keepalives, forced);
+    client.send("rollback");
+    let Some(mut record) = record? else { return Ok(None) };
+    for row in keepalives.map_err(broken)? {
+        let (lane, epoch): (i32, i64) = (get(&row, 0)?, get(&row, 1)?);
+        let lane = usize::try_from(lane).ok().and_then(|lane| record.lanes.get_mut(lane));
+        if let Some(lane) = lane.filter(|lane| i64::try_from(lane.epoch) == Ok(epoch)) {
+            lane.keepalive = unsigned(get(&row, 2)?)?;
         }
     }
-    client.batch_execute("commit").await.map_err(broken)?;
-    Ok(record)
+    // Raw pipelines have no table of their own. Another one that began with `force` may have written into theirs.
+    record.foreign |= record.target.is_empty() && !forced.map_err(broken)?.is_empty();
+    Ok(Some(record))
 }
 
 /// Like [`inspect`], but runs in the caller's transaction and does not read the keepalive counters. The schema
 /// `driftless` and its tables must exist.
 pub async fn read(client: &Client, pipeline: &PipelineId) -> Result<Option<PipelineRecord>> {
     let broken = |error| translate(&error, format!("read the records of pipeline {pipeline}"));
-    let name = pipeline.as_str();
-    let text = "select manifest::text from driftless.pipeline where name = $1";
-    let Some(row) = client.query_opt(text, &[&name]).await.map_err(broken)? else { return Ok(None) };
+    let name: Parameters<'_> = &[&pipeline.as_str()];
+    let (manifest, lanes, positions) = tokio::join!(
+        client.first_row("select manifest::text from driftless.pipeline where name = $1", name),
+        client.rows("select lane, epoch, number from driftless.lane where pipeline = $1", name),
+        client.rows("select lane, partition, position from driftless.position where pipeline = $1", name),
+    );
+    let (manifest, lanes, positions) = (manifest.map_err(broken)?, lanes.map_err(broken)?, positions.map_err(broken)?);
+    let Some(row) = manifest else { return Ok(None) };
     let record = PipelineRecord::from_manifest(get::<String>(&row, 0)?.as_bytes());
     let mut record = record.map_err(|error| error.during(format!("read the record of pipeline {pipeline}")))?;
-    let text = "select lane, epoch, number from driftless.lane where pipeline = $1";
-    for row in client.query(text, &[&name]).await.map_err(broken)? {
+    for row in lanes {
         let (epoch, number) = (unsigned(get(&row, 1)?)?, unsigned(get(&row, 2)?)?);
         *record.lane_mut(get::<i32>(&row, 0)?)? = LaneRecord { epoch, number, ..LaneRecord::default() };
     }
-    let text = "select lane, partition, position from driftless.position where pipeline = $1";
-    for row in client.query(text, &[&name]).await.map_err(broken)? {
+    for row in positions {
         let (lane, partition, position): (i32, String, String) = (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
         record.lane_mut(lane)?.checkpoint.advance(&PartitionId::new(partition), &position.parse()?);
     }
@@ -137,21 +139,20 @@ pub async fn read(client: &Client, pipeline: &PipelineId) -> Result<Option<Pipel
 /// Deletes the records of all lanes of a pipeline, in the caller's transaction.
 pub(crate) async fn delete_lanes(client: &Client, pipeline: &str) -> Result<(), tokio_postgres::Error> {
     // The lanes come first: a commit locks its lane before its positions.
-    for table in ["lane", "position", "beat"] {
-        client.execute(&format!("delete from driftless.{table} where pipeline = $1"), &[&pipeline]).await?;
-    }
-    Ok(())
+    let texts = ["lane", "position", "beat"].map(|table| format!("delete from driftless.{table} where pipeline = $1"));
+    let name: Parameters<'_> = &[&pipeline];
+    client.run_all(&texts.each_ref().map(|text| (text.as_str(), name))).await
 }
 
 /// Reads the control record: see [`driftless_core::control::ControlStore::load`].
 pub(crate) async fn load_control(client: &Client) -> Result<Option<String>> {
     let broken = |error| translate(&error, "read the control record");
     // A query of a missing table would put an error into the server's log every few seconds.
-    let exists = "select where to_regclass('driftless.control') is not null";
-    if client.query_typed(exists, &[]).await.map_err(broken)?.is_empty() {
-        return Ok(None);
-    }
-    let text = format!("{BEGIN_READ}; select record from driftless.control; commit");
+    let text = format!(
+        "{BEGIN_READ}; do $read$ declare answer refcursor := 'control'; begin \
+         if to_regclass('driftless.control') is null then open answer for select where false; \
+         else open answer for select record from driftless.control; end if; end $read$; fetch control; commit"
+    );
     Ok(client.simple_query(&text).await.map_err(broken)?.iter().find_map(|message| match message {
         tokio_postgres::SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
         _ => None,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use driftless_core::error::Result;
 use uuid::Uuid;
 
-use crate::conn::translate;
+use crate::conn::{Query as _, translate};
 use crate::ddl;
 use crate::shape::Shape;
 use crate::writer::session::Session;
@@ -33,7 +33,7 @@ pub(crate) async fn free(session: &Session, shape: Arc<Shape>) -> Result<Arc<Sha
     let constraints = shape.constraints.iter().filter(|constraint| constraint.kind != 'c').map(|one| &*one.name);
     let names: Vec<&str> = constraints.chain(shape.indexes.iter().map(|index| &*index.name)).collect();
     let table = ddl::qualified(&shape.schema, &shape.name);
-    let taken = session.client.query_scalar::<String, _>(TAKEN, &[&shape.schema, &names, &table]).await;
+    let taken = session.client.values::<String>(TAKEN, &[&shape.schema, &names, &table]).await;
     let taken = taken.map_err(|error| translate(&error, "look up which index names are taken in the destination"))?;
     if taken.is_empty() {
         return Ok(shape);

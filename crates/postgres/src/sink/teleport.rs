@@ -5,7 +5,7 @@
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{CheckpointEntry, Position};
 
-use crate::conn::translate;
+use crate::conn::{Query as _, translate};
 use crate::writer::session::Session;
 use crate::writer::target::Target;
 use crate::{ddl, kvrow};
@@ -34,20 +34,15 @@ pub(crate) async fn create_tables(session: &Session) -> Result<()> {
     }
     let broken = |error| translate(&error, "create Teleport's tables in the destination");
     let client = &session.client;
-    client.batch_execute("begin").await.map_err(broken)?;
-    client.query(LOCK, &[]).await.map_err(broken)?;
+    client.run_all(&[("begin", &[]), (LOCK, &[])]).await.map_err(broken)?;
     if Target::find(session, schema, "kv").await?.is_none() {
         let shape = kvrow::shape(schema);
-        for statement in ddl::before_load(&shape)?.into_iter().chain(ddl::after_load(&shape)) {
-            client.batch_execute(&statement).await.map_err(broken)?;
-        }
+        let statements = [ddl::before_load(&shape)?, ddl::after_load(&shape)].concat();
+        client.batch_execute(&statements.join("; ")).await.map_err(broken)?;
         let (entry, end) = (CheckpointEntry::Replaced.id(), Position::End.to_string());
-        client.execute(REPLACED, &[&ddl::qualified(schema, "kv"), &entry.as_str(), &end]).await.map_err(broken)?;
+        client.rows(REPLACED, &[&ddl::qualified(schema, "kv"), &entry.as_str(), &end]).await.map_err(broken)?;
     }
-    for statement in ddl::teleport_version(schema) {
-        client.batch_execute(&statement).await.map_err(broken)?;
-    }
-    client.batch_execute("commit").await.map_err(broken)
+    client.batch_execute(&format!("{}; commit", ddl::teleport_version(schema).join("; "))).await.map_err(broken)
 }
 
 /// Returns whether all of Teleport's tables exist. Changes nothing.
@@ -61,7 +56,9 @@ pub(crate) async fn is_complete(session: &Session) -> Result<bool> {
             "cannot open the destination: no schema in its search_path exists; create one, or change search_path",
         ));
     }
-    let Some(kv) = Target::find(session, schema, "kv").await? else { return Ok(false) };
+    let (kv, versions) =
+        tokio::join!(Target::find(session, schema, "kv"), Target::find(session, schema, "backend_version"));
+    let Some(kv) = kv? else { return Ok(false) };
     let mut misfits = kv.misfits(&kvrow::shape(schema), &[]);
     if !kv.has_key(&["key"]) {
         misfits.push("has no unique index on key".into());
@@ -74,11 +71,11 @@ pub(crate) async fn is_complete(session: &Session) -> Result<bool> {
         )));
     }
     let broken = |error| translate(&error, "read the version of Teleport's tables in the destination");
-    if Target::find(session, schema, "backend_version").await?.is_none() {
+    if versions?.is_none() {
         return Ok(false);
     }
     let text = format!("select max(version) from {}", ddl::qualified(schema, "backend_version"));
-    let version: Option<i32> = session.client.query_one_scalar(&text, &[]).await.map_err(broken)?;
+    let version: Option<i32> = session.client.value(&text, &[]).await.map_err(broken)?;
     match version {
         Some(version) if version > VERSION => Err(Error::config(format!(
             "cannot open the destination: Teleport's tables there have version {version}, but this driftless knows \

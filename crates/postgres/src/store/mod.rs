@@ -40,11 +40,9 @@ use reader_cache::{MAX_READERS, ReaderCache};
 use run::Run;
 use sessions::{Lease, Sessions};
 use tables::missing;
-use tokio_postgres::Client;
-use tokio_postgres::types::Type;
 
 use crate::catalog::{self, Need, Refusal, Scope};
-use crate::conn::{Endpoint, Session, translate};
+use crate::conn::{Endpoint, Query as _, Session, translate};
 use crate::shape::Shape;
 use crate::{fingerprint, sequence};
 
@@ -57,8 +55,8 @@ const SAMPLE: u64 = 16;
 /// LIMIT: bytes of the server's answer that the store reads and discards after a page is full. Reading the answer to
 /// its end keeps the session usable. If more bytes remain, the store ends the session.
 const MAX_SKIPPED: usize = 1 << 20;
-/// A table with fewer bytes than this is one range.
-const SMALL: u64 = 4 << 20;
+/// LIMIT: bytes of the smallest range that is worth its round trips.
+const SMALLEST_RANGE: u64 = 2 << 20;
 
 /// Which tables a store reads.
 #[derive(Clone)]
@@ -86,8 +84,6 @@ pub struct PgStore {
     streams: ReaderCache<Stream>,
     /// Sorted keys for the next pages, by range. Unused if the store reads in a snapshot.
     runs: ReaderCache<Run>,
-    /// The session whose transaction holds the snapshot of a frozen store.
-    _holder: Option<Client>,
 }
 
 /// A statement whose answer is being read.
@@ -134,7 +130,6 @@ impl PgStore {
             plans: Mutex::default(),
             streams: ReaderCache::new(),
             runs: ReaderCache::new(),
-            _holder: None,
         }
     }
 
@@ -245,12 +240,13 @@ impl PgStore {
     /// Returns the sizes of the tables in bytes, including partitions.
     async fn sizes(&self, plans: &[Arc<Plan>]) -> Result<Vec<u64>> {
         let oids: Vec<u32> = plans.iter().map(|plan| plan.shape.oid).collect();
-        let lease = self.sessions.take().await?;
+        let client = self.sessions.endpoint().borrow().await?;
         let sql = "select pg_relation_size(o.oid) + coalesce((select sum(pg_relation_size(relid))
                 from pg_partition_tree(o.oid) where isleaf and relid <> o.oid), 0)::int8
               from unnest($1::oid[]) with ordinality as o(oid, place) order by place";
         let failed = |error| translate(&error, "look up the sizes of tables");
-        let rows = lease.client().query_typed(sql, &[(&oids, Type::OID_ARRAY)]).await.map_err(failed)?;
+        let rows = client.rows(sql, &[&oids]).await.map_err(failed)?;
+        client.give_back();
         // The size is null if the table was dropped in the meantime.
         let sizes = rows.iter().map(|row| row.try_get(0).map(|size: Option<i64>| size.unwrap_or(0).unsigned_abs()));
         sizes.collect::<Result<_, _>>().map_err(failed)
@@ -258,12 +254,12 @@ impl PgStore {
 
     async fn cut_all(&self, count: usize) -> Result<Vec<Range>> {
         let plans = self.load().await?;
-        let sizes = self.sizes(&plans).await?;
+        let sizes = if count > 1 { self.sizes(&plans).await? } else { Vec::new() };
         let total: u64 = sizes.iter().sum();
         let mut ranges = Vec::new();
-        for (plan, size) in plans.iter().zip(sizes) {
-            let share = (count as u64 * size).div_ceil(total.max(1)).min(count as u64);
-            let share = if size < SMALL { 1 } else { usize::try_from(share).unwrap_or(1) };
+        for (plan, size) in plans.iter().zip(sizes.into_iter().chain(std::iter::repeat(0))) {
+            let share = (count as u64 * size).div_ceil(total.max(1)).min(size / SMALLEST_RANGE);
+            let share = usize::try_from(share).unwrap_or(1);
             for bounds in self.cut(plan, size / 8192, share).await? {
                 ranges.push(Range { name: bounds.name(&plan.table.name), table: Arc::clone(&plan.table) });
             }
@@ -378,11 +374,10 @@ impl PgStore {
         const PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
         const SQL: &str = "select coalesce(array_agg(distinct transactionid::text), '{}') from pg_catalog.pg_locks
             where locktype = 'transactionid' and mode = 'ExclusiveLock' and granted";
-        let lease = self.sessions.take().await?;
         let open_transactions = || async {
+            let client = self.sessions.endpoint().borrow().await?;
             let failed = |error| translate(&error, "look up the open transactions");
-            let rows = lease.client().query_typed(SQL, &[]).await.map_err(failed)?;
-            rows.first().map_or_else(|| Ok(Vec::new()), |row| row.try_get::<_, Vec<String>>(0)).map_err(failed)
+            client.value::<Vec<String>>(SQL, &[]).await.map_err(failed).inspect(|_| client.give_back())
         };
         let first = open_transactions().await?;
         if first.is_empty() {
@@ -396,16 +391,18 @@ impl PgStore {
 
     async fn freeze(&self) -> Result<Box<dyn Store>> {
         self.load().await?;
-        let holder = self.sessions.endpoint().session(&Session::READ).await?;
+        let holder = self.sessions.endpoint().borrow_as(Session::READ).await?;
         let failed = |error| translate(&error, "export a snapshot for reading");
-        holder.batch_execute("begin isolation level repeatable read read only").await.map_err(failed)?;
-        let snapshot = holder.query_one_scalar("select pg_catalog.pg_export_snapshot()", &[]).await.map_err(failed)?;
+        let (begun, snapshot) = tokio::join!(
+            holder.batch_execute("begin isolation level repeatable read read only"),
+            holder.value("select pg_catalog.pg_export_snapshot()", &[])
+        );
+        let snapshot = begun.and(snapshot).map_err(failed)?;
         let plans = self.plans.lock().clone();
         Ok(Box::new(Self {
-            sessions: Sessions::new(self.sessions.endpoint(), SESSIONS, Some(snapshot)),
+            sessions: Sessions::new(self.sessions.endpoint(), SESSIONS, Some((snapshot, holder))),
             publication: self.publication.clone(),
             plans: Mutex::new(plans),
-            _holder: Some(holder),
             ..Self::new(self.sessions.endpoint(), self.view.clone())
         }))
     }

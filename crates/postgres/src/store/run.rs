@@ -21,7 +21,7 @@ use super::plan::{KeyCursor, Plan, Scratch, field};
 use super::range::Bounds;
 use super::sessions::{Lease, Sessions};
 use super::{MAX_SKIPPED, PgStore};
-use crate::conn::{Endpoint, translate};
+use crate::conn::{Endpoint, Query as _, translate};
 
 /// LIMIT: how long the server keeps the sorted keys of an idle scan. If a slow sink delays the next page for longer,
 /// the server sorts again. Servers before version 14 have no such limit. There an abandoned run stays until the next
@@ -47,6 +47,7 @@ impl Run {
         let keys = plan.keys(bounds, after)?;
         // The run has a pool of its own with one session, which no other reader can take.
         let mut lease = Sessions::new(endpoint, 1, None).take().await?;
+        lease.is_reusable = false;
         lease.busy();
         // By default the server plans an SQL cursor to return its first rows fast. This one is read to its end.
         let sql = format!(
@@ -69,7 +70,7 @@ impl Run {
         let sql = format!("fetch forward {lacking} from driftless_run");
         let failed = |error| translate(&error, format_args!("read the sorted keys of table {:?}", plan.table.name));
         self.lease.busy();
-        let rows = self.lease.client().query_typed(&sql, &[]).await.map_err(failed)?;
+        let rows = self.lease.client().rows(&sql, &[]).await.map_err(failed)?;
         self.lease.idle();
         self.ended = rows.len() < lacking;
         for row in &rows {

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_postgres::Client;
 
-use super::super::conn::{Endpoint, Session, translate};
+use crate::conn::{Borrowed, Endpoint, Query as _, Session, translate};
 
 /// A pool of read-only sessions that all have the same view of the data.
 #[derive(Clone)]
@@ -19,29 +19,36 @@ pub(crate) struct Sessions(Arc<Inner>);
 
 struct Inner {
     endpoint: Endpoint,
-    /// The exported snapshot that all sessions read in. Without one, each statement sees the current data.
-    snapshot: Option<String>,
-    idle: Mutex<Vec<Member>>,
+    /// The exported snapshot that all sessions read in, and the session whose transaction holds it. Without one, each
+    /// statement sees the current data.
+    snapshot: Option<(String, Borrowed)>,
+    /// The idle sessions that are in the snapshot. Others return to the endpoint.
+    idle: Mutex<Vec<Borrowed>>,
     permits: Arc<Semaphore>,
 }
 
-struct Member {
-    client: Client,
-    /// Process ID of the session at the server, needed to terminate it.
-    pid: i32,
+impl Drop for Inner {
+    fn drop(&mut self) {
+        for session in self.idle.get_mut().drain(..).chain(self.snapshot.take().map(|(_, holder)| holder)) {
+            session.send("rollback");
+            session.give_back();
+        }
+    }
 }
 
 /// A session in use. When dropped, it returns to the pool, unless an answer is still being read.
 pub(crate) struct Lease {
-    member: Option<Member>,
+    member: Option<Borrowed>,
     sessions: Sessions,
     busy: bool,
+    /// False if the session has got settings or a cursor of its own.
+    pub is_reusable: bool,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Sessions {
     /// Creates a pool of at most `count` sessions.
-    pub(crate) fn new(endpoint: &Endpoint, count: usize, snapshot: Option<String>) -> Self {
+    pub(crate) fn new(endpoint: &Endpoint, count: usize, snapshot: Option<(String, Borrowed)>) -> Self {
         let permits = Arc::new(Semaphore::new(count));
         Self(Arc::new(Inner { endpoint: endpoint.clone(), snapshot, idle: Mutex::default(), permits }))
     }
@@ -59,19 +66,17 @@ impl Sessions {
     pub(crate) async fn take(&self) -> Result<Lease> {
         let permit = Arc::clone(&self.0.permits).acquire_owned().await;
         let permit = permit.map_err(|_| Error::bug("cannot open a session for reading: the pool is closed"))?;
-        let idle = std::iter::from_fn(|| self.0.idle.lock().pop()).find(|member| !member.client.is_closed());
+        let idle = std::iter::from_fn(|| self.0.idle.lock().pop()).find(|member| !member.is_closed());
         let member = match idle {
             Some(member) => member,
             None => self.connect().await?,
         };
-        Ok(Lease { member: Some(member), sessions: self.clone(), busy: false, _permit: permit })
+        Ok(Lease { member: Some(member), sessions: self.clone(), busy: false, is_reusable: true, _permit: permit })
     }
 
-    async fn connect(&self) -> Result<Member> {
-        let client = self.0.endpoint.session(&Session::READ).await?;
-        let failed = |error| translate(&error, "open a session for reading");
-        let pid = client.query_one_scalar("select pg_catalog.pg_backend_pid()", &[]).await.map_err(failed)?;
-        if let Some(snapshot) = &self.0.snapshot {
+    async fn connect(&self) -> Result<Borrowed> {
+        let client = self.0.endpoint.borrow_as(Session::READ).await?;
+        if let Some((snapshot, _)) = &self.0.snapshot {
             let begin =
                 format!("begin isolation level repeatable read read only; set transaction snapshot '{snapshot}'");
             // If this fails, the session that held the snapshot is gone, and the snapshot with it.
@@ -80,13 +85,13 @@ impl Sessions {
                     .because(translate(&error, "use an exported snapshot"))
             })?;
         }
-        Ok(Member { client, pid })
+        Ok(client)
     }
 }
 
 impl Lease {
     pub(crate) fn client(&self) -> &Client {
-        &self.member.as_ref().expect("a lease must have its session until it is dropped").client
+        self.member.as_ref().expect("a lease must have its session until it is dropped")
     }
 
     /// Marks the session as busy with a query. Until [`Lease::idle`], dropping the lease ends the session and its
@@ -105,8 +110,10 @@ impl Drop for Lease {
     fn drop(&mut self) {
         let Some(member) = self.member.take() else { return };
         if !self.busy {
-            if !member.client.is_closed() {
-                self.sessions.0.idle.lock().push(member);
+            match (self.is_reusable, self.sessions.is_frozen()) {
+                (true, true) => self.sessions.0.idle.lock().push(member),
+                (true, false) => member.give_back(),
+                (false, _) => {}
             }
             return;
         }
@@ -115,7 +122,7 @@ impl Drop for Lease {
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
                 if let Ok(client) = endpoint.session(&Session::ADMIN).await {
-                    drop(client.execute("select pg_catalog.pg_terminate_backend($1)", &[&pid]).await);
+                    drop(client.rows("select pg_catalog.pg_terminate_backend($1)", &[&pid]).await);
                 }
                 drop(member);
             });

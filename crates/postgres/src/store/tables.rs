@@ -6,6 +6,7 @@
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Table;
+use futures_util::future::OptionFuture;
 use tokio_postgres::Client;
 
 use crate::admin::publication;
@@ -21,12 +22,13 @@ use crate::shape::Shape;
 /// Errors of [`catalog::find`]. In the Teleport layout, also if Teleport's table cannot be replicated.
 pub(super) async fn readable(client: &Client, scope: &Scope, need: Need, following: Option<&str>) -> Result<Found> {
     let need = if following.is_some() { Need::Tail } else { need };
-    let mut found = catalog::find(client, scope, need).await?;
+    let published = OptionFuture::from(following.map(|name| publication::inspect(client, name)));
+    let (published, found) = tokio::join!(published, catalog::find(client, scope, need));
+    let mut found = found?;
     if *scope == Scope::Teleport {
         found = Found { tables: found.all()?, refused: Vec::new() };
     }
-    let Some(name) = following else { return Ok(found) };
-    if let Some(state) = publication::inspect(client, name).await? {
+    if let Some(state) = published.transpose()?.flatten() {
         // Teleport's table is always included: without it there is nothing to follow.
         found.tables.retain(|shape| *scope == Scope::Teleport || state.publishes(&shape.schema, &shape.name));
         for shape in &mut found.tables {

@@ -11,7 +11,7 @@ use tokio_postgres::Client;
 use super::relations::Definitions;
 use crate::admin::{head, publication};
 use crate::catalog::{self, Need, Scope, Sequences};
-use crate::conn::{Endpoint, Session, translate};
+use crate::conn::{Endpoint, Query as _, Session, translate};
 use crate::shape::Shape;
 use crate::wire::Lsn;
 
@@ -93,7 +93,7 @@ async fn wait_for_schema_change(client: &Client, oid: u32) -> Result<()> {
          where relation = $1 and mode = 'AccessExclusiveLock' and granted";
     let begun = Instant::now();
     while begun.elapsed() < COMMIT_TIMEOUT {
-        let locks: Result<i64, _> = client.query_one_scalar(sql, &[&oid]).await;
+        let locks: Result<i64, _> = client.value(sql, &[&oid]).await;
         if locks.map_err(|error| translate(&error, "ask PostgreSQL for the locks of a table"))? == 0 {
             break;
         }
@@ -131,7 +131,7 @@ impl Definitions for Catalog {
         Box::pin(async move {
             let client = self.session.get().await?;
             let sql = "select pg_catalog.format_type($1, $2)";
-            let name: Result<Option<String>, _> = client.query_one_scalar(sql, &[&oid, &typmod]).await;
+            let name: Result<Option<String>, _> = client.value(sql, &[&oid, &typmod]).await;
             let name = name.map_err(|error| translate(&error, "ask PostgreSQL for the name of a type"))?;
             Ok(name.unwrap_or_else(|| "???".to_owned()))
         })

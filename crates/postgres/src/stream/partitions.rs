@@ -15,7 +15,7 @@ use driftless_core::error::Result;
 use tokio_postgres::Client;
 
 use crate::admin::TableName;
-use crate::conn::translate;
+use crate::conn::{Query as _, translate};
 use crate::shape::Shape;
 
 /// Leaf partitions by object id, each with the object id of its root.
@@ -31,7 +31,7 @@ pub(super) async fn read(client: &Client, tables: &[Shape]) -> Result<Partitions
     let sql = "select p.relid::oid, r.oid from pg_catalog.unnest($1::oid[]) r(oid), pg_catalog.pg_partition_tree(r.oid) p \
          where p.isleaf and p.level > 0";
     let read = async {
-        let rows = client.query(sql, &[&roots]).await?;
+        let rows = client.rows(sql, &[&roots]).await?;
         rows.iter().map(|row| Ok((row.try_get(0)?, row.try_get(1)?))).collect::<Result<_, tokio_postgres::Error>>()
     };
     read.await.map_err(|error| translate(&error, ATTEMPT))
@@ -93,7 +93,7 @@ async fn brought_rows(client: &Client, partition: u32) -> Result<bool> {
          where c.oid = $1";
     let read = async {
         // The partition was removed meanwhile. The next check reports that.
-        let Some(row) = client.query_opt(sql, &[&partition]).await? else { return Ok(false) };
+        let Some(row) = client.first_row(sql, &[&partition]).await? else { return Ok(false) };
         let table = TableName::new(row.try_get::<_, String>(0)?, row.try_get::<_, String>(1)?);
         let (has_rows, readable): (bool, bool) = (row.try_get(2)?, row.try_get(3)?);
         let created_attached: bool = row.try_get(4)?;
@@ -110,7 +110,7 @@ async fn brought_rows(client: &Client, partition: u32) -> Result<bool> {
         let sql = format!(
             "select exists(select from only {table} where xmin = '{tx}'::xid and cmin::text::int8 < {step} {older})"
         );
-        client.query_one_scalar(&sql, &[]).await
+        client.value(&sql, &[]).await
     };
     read.await.map_err(|error: tokio_postgres::Error| translate(&error, ATTEMPT))
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Layout};
+use driftless_core::model::{Checkpoint, Layout, PartitionId};
 use driftless_core::pool::Pool;
 use driftless_core::source::{Fut, Source, Tail};
 use parking_lot::Mutex;
@@ -23,7 +23,7 @@ use super::watch::Watch;
 use crate::admin::head::{self, HeadTracker, Identity};
 use crate::admin::{TableName, prove, publication, slot, snapshot_position, waits_for};
 use crate::catalog::{self, Need, Scope};
-use crate::conn::{Endpoint, ReplicationConn, Session};
+use crate::conn::{Borrowed, Endpoint, ReplicationConn, Session};
 use crate::options::Options;
 use crate::wire::Lsn;
 
@@ -41,8 +41,9 @@ pub struct PostgresSource {
     options: Options,
     endpoint: Endpoint,
     feed: Endpoint,
-    /// The session that reads the source's head (its newest log position) once a second.
-    client: tokio::sync::Mutex<Option<(Client, HeadTracker)>>,
+    /// The session that reads the source's head (its newest log position) once a second. A source that is followed
+    /// keeps it, and so goes on while the server takes no new connections.
+    head: tokio::sync::Mutex<(Option<Borrowed>, HeadTracker)>,
     /// The server's identity, as the last connection reported it.
     identity: Mutex<Option<Identity>>,
     /// Streams that begin before this position do not use the option `streaming`, see [`PostgresSource::may_stream`].
@@ -62,7 +63,7 @@ impl PostgresSource {
             watch: Watch::new(options, Scope::of(options)?, feed.clone()),
             feed,
             options: options.clone(),
-            client: tokio::sync::Mutex::default(),
+            head: tokio::sync::Mutex::default(),
             identity: Mutex::default(),
             whole_until: Mutex::default(),
         })
@@ -74,33 +75,36 @@ impl PostgresSource {
         Ok(identity)
     }
 
-    async fn known_identity(&self) -> Result<Identity> {
-        let known = self.identity.lock().clone();
-        match known {
-            Some(identity) => Ok(identity),
-            None => self.identify(&mut self.feed.replication().await?).await,
-        }
+    async fn partition(&self, client: &Client) -> Result<PartitionId> {
+        let (known, slot) = (self.identity.lock().clone(), self.options.slot());
+        Ok(match known {
+            Some(identity) => identity.partition(&slot),
+            None => match head::database_id(client).await? {
+                Some(database) => PartitionId::new(format!("{database}/{slot}")),
+                None => self.identify(&mut self.feed.replication().await?).await?.partition(&slot),
+            },
+        })
     }
 
     async fn ask_head(&self) -> Result<Checkpoint> {
-        let identity = self.known_identity().await?;
-        let mut held = self.client.lock().await;
-        if held.as_ref().is_none_or(|(client, _)| client.is_closed()) {
-            *held = Some((self.feed.session(&Session::ADMIN).await?, HeadTracker::default()));
-        }
-        let Some((client, ended)) = held.as_mut() else {
-            return Err(Error::bug("cannot read the source's head: driftless has no connection for it"));
+        let (held, tracker) = &mut *self.head.lock().await;
+        let client = match held.take().filter(|client| !client.is_closed()) {
+            Some(client) => client,
+            None => self.feed.borrow().await?,
         };
-        let at = ended.ask(client).await?;
+        let (partition, at) = tokio::try_join!(self.partition(&client), tracker.ask(&client))?;
         // The caller may wait for the tail to reach this head, so ask the server for its position more often.
         if let Some(link) = self.watch.link() {
             link.hurry_to(at);
+            *held = Some(client);
+        } else {
+            client.give_back();
         }
-        Ok([(identity.partition(&self.options.slot()), at.position())].into_iter().collect())
+        Ok([(partition, at.position())].into_iter().collect())
     }
 
     async fn make_snapshot_position(&self, again: bool) -> Result<Checkpoint> {
-        let client = self.endpoint.session(&Session::ADMIN).await?;
+        let client = self.endpoint.borrow().await?;
         self.withdraw_keyless(&client).await?;
         let found = catalog::find(&client, &Scope::of(&self.options)?, Need::Tail).await?;
         // Read the partitions before the pin, so that later changes are noticed.
@@ -112,7 +116,7 @@ impl PostgresSource {
             table_changes::states(&found.all()?)
         };
         let names: Vec<TableName> = tables.keys().cloned().collect();
-        drop(client);
+        client.give_back();
         let followed = self.watch.link().is_some_and(|link| link.is_followed());
         let snapshot_position =
             snapshot_position::snapshot_position(&self.feed, &self.options, &names, followed).await?;
@@ -129,19 +133,29 @@ impl PostgresSource {
             drop(tokio::time::timeout(LAST_STREAM, last.closed()).await);
         }
         let name = self.options.slot();
-        let mut conn = self.feed.replication().await?;
-        let client = self.feed.session(&Session::ADMIN).await?;
-        self.withdraw_keyless(&client).await?;
         let scope = Scope::of(&self.options)?;
-        let found = catalog::find(&client, &scope, Need::Tail).await?;
+        let catalog = async {
+            let client = self.feed.session(&Session::ADMIN).await?;
+            self.withdraw_keyless(&client).await?;
+            let found = catalog::find(&client, &scope, Need::Tail).await?;
+            Result::Ok((client, found))
+        };
+        let server = async {
+            let mut conn = self.feed.replication().await?;
+            let identity = self.identify(&mut conn).await?;
+            let ancestors = head::ancestors(&mut conn, identity.timeline).await?;
+            let (standbys, timeout) =
+                (setting(&mut conn, "synchronous_standby_names").await?, sender_timeout(&mut conn).await?);
+            Result::Ok((conn, identity, ancestors, standbys, timeout))
+        };
+        let (server, catalog) = tokio::join!(Box::pin(server), Box::pin(catalog));
+        let ((conn, identity, ancestors, standbys, timeout), (client, found)) = (server?, catalog?);
         self.watch.admit(&client, &found).await?;
         // `admit` has reported the tables that cannot be followed. The stream follows the others.
         let tables = match self.options.layout {
             Layout::Raw => found.tables,
             Layout::Cluster => found.all().map_err(Error::blame_server)?,
         };
-        let identity = self.identify(&mut conn).await?;
-        let ancestors = head::ancestors(&mut conn, identity.timeline).await?;
         let state = slot::wait_until_free(&client, &name, self.feed.application_name()).await?;
         if let Some(state) = &state {
             snapshot_position::refuse_foreign(state, &name, &identity.database, &self.feed)?;
@@ -150,7 +164,7 @@ impl PostgresSource {
         let server = prove::Server { identity: &identity, flushed, ancestors: &ancestors };
         let start = prove::prove(&server, &name, state.as_ref(), from)?;
 
-        if waits_for(&setting(&mut conn, "synchronous_standby_names").await?, self.feed.application_name()) {
+        if waits_for(&standbys, self.feed.application_name()) {
             tracing::warn!(
                 pipeline = self.options.pipeline,
                 "synchronous_standby_names counts driftless as a standby, so commits at the source may wait for the \
@@ -166,7 +180,7 @@ impl PostgresSource {
             version: conn.server_version,
             binary,
             streaming: self.may_stream(start, flushed),
-            timeout: sender_timeout(&mut conn).await?,
+            timeout,
             max_frame: (self.options.memory / CHANGE_SHARE).clamp(FRAME.0, FRAME.1),
         };
         let ReplicationConn { stream, buf, .. } = conn;

@@ -18,7 +18,7 @@ use tokio_postgres::Client;
 use crate::admin::publication::{self, PublicationState};
 use crate::admin::{TableName, quoted};
 use crate::catalog::{Found, Refusal};
-use crate::conn::translate;
+use crate::conn::{Query as _, translate};
 use crate::fingerprint;
 use crate::shape::Shape;
 
@@ -291,7 +291,7 @@ async fn may_add(client: &Client, publication: &str, tables: &BTreeSet<TableName
            and coalesce(pg_catalog.bool_and(pg_catalog.pg_has_role(c.relowner, 'USAGE')), true) \
          from unnest($2::text[], $3::text[]) w(s, t) join pg_catalog.pg_namespace n on n.nspname = w.s \
            join pg_catalog.pg_class c on c.relnamespace = n.oid and c.relname = w.t";
-    let may = client.query_one_scalar(sql, &[&publication, &schemas, &names]).await;
+    let may = client.value(sql, &[&publication, &schemas, &names]).await;
     may.map_err(|error| translate(&error, "look up the owners of the tables and the publication"))
 }
 

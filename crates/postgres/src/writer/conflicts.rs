@@ -23,6 +23,7 @@ use super::session::get;
 use super::sort::{Group, Sorted};
 use super::sql;
 use super::target::Binding;
+use crate::conn::Query as _;
 use crate::rowcodec::{Columns, Value, push_bytes};
 use crate::shape::Shape;
 
@@ -132,7 +133,7 @@ impl Sender<'_> {
     }
 
     async fn constraints(&mut self, binding: &Binding) -> Result<Vec<Constraint>, Failure> {
-        let found = self.session.client.query(CONSTRAINTS, &[&binding.target.oid]).await;
+        let found = self.session.client.rows(CONSTRAINTS, &[&binding.target.oid]).await;
         let found = self.pipeline.check(found, Step::Data).await?;
         let constraint = |row: &tokio_postgres::Row| {
             let (expressions, operators): (Vec<String>, Vec<String>) = (get(row, 1)?, get(row, 2)?);

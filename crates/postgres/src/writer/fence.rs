@@ -16,7 +16,7 @@ use driftless_core::error::{Error, Fault, Result};
 use tokio_postgres::Client;
 
 use super::session::{get, unsigned};
-use crate::conn::translate;
+use crate::conn::{Query as _, translate};
 
 /// LIMIT: how long to wait for the end of a terminated session. A session normally ends within milliseconds, unless its
 /// server process hangs in the kernel.
@@ -58,8 +58,8 @@ pub(crate) async fn end_sessions(client: &Client, pipeline: &str, lane: Option<(
     let end = async {
         loop {
             // Within a transaction, the server would return the same list of sessions each time.
-            client.batch_execute("select pg_stat_clear_snapshot()").await.map_err(broken)?;
-            let left = client.query(END, &[&pipeline, &lane, &epoch]).await.map_err(broken)?;
+            client.send("select pg_stat_clear_snapshot()");
+            let left = client.rows(END, &[&pipeline, &lane, &epoch]).await.map_err(broken)?;
             if left.is_empty() {
                 return Ok(());
             }
@@ -79,13 +79,13 @@ pub(crate) async fn end_sessions(client: &Client, pipeline: &str, lane: Option<(
 pub(crate) async fn rejoin(client: &Client, pipeline: &str, lane: i32, epoch: i64, landed: u64) -> Result<u64> {
     end_sessions(client, pipeline, Some((lane, epoch))).await?;
     let broken = |error| translate(&error, format!("resume lane {lane} of pipeline {pipeline}"));
-    let row = client.query_opt(&format!("{RECORD}, {HOLD}"), &[&pipeline, &lane, &epoch]).await.map_err(broken)?;
+    let row = client.first_row(&format!("{RECORD}, {HOLD}"), &[&pipeline, &lane, &epoch]).await.map_err(broken)?;
     let number = row.map(|row| unsigned(get(&row, 0)?)).transpose()?;
     let is_behind = match number {
         Some(number) => number < landed,
         None => {
             let text = "select from driftless.lane where pipeline = $1 and lane = $2 and epoch < $3";
-            client.query_opt(text, &[&pipeline, &lane, &epoch]).await.map_err(broken)?.is_some()
+            client.first_row(text, &[&pipeline, &lane, &epoch]).await.map_err(broken)?.is_some()
         }
     };
     if is_behind {

@@ -13,7 +13,7 @@ use driftless_core::telemetry::waits::Waiting;
 use super::destination::Destination;
 use super::session::Session;
 use crate::conn::errors::LOCKED;
-use crate::conn::{self, translate};
+use crate::conn::{self, Query as _, translate};
 
 /// LIMIT: how long readers of a table may wait behind a statement that needs an exclusive lock.
 pub(crate) const SET_SHORT_TIMEOUT: &str = "set lock_timeout = '1s'";
@@ -88,7 +88,7 @@ const ATTEMPT: &str = "ask the destination which session holds a lock";
 
 async fn lock_holders(destination: &Destination, table: &str) -> Result<Option<String>> {
     let client = destination.endpoint.session(&conn::Session::ADMIN).await?;
-    let holders = client.query_one_scalar(&format!("{TABLE_USERS} {NAMES}"), &[&table]).await;
+    let holders = client.value(&format!("{TABLE_USERS} {NAMES}"), &[&table]).await;
     holders.map_err(|error| translate(&error, ATTEMPT))
 }
 
@@ -96,7 +96,7 @@ async fn lock_holders(destination: &Destination, table: &str) -> Result<Option<S
 async fn describe_blocker(destination: &Destination) -> Result<Option<String>> {
     let client = destination.endpoint.session(&conn::Session::ADMIN).await?;
     let broken = |error| translate(&error, ATTEMPT);
-    let holder: Option<String> = client.query_one_scalar(&format!("{BLOCKING} {NAMES}"), &[]).await.map_err(broken)?;
+    let holder: Option<String> = client.value(&format!("{BLOCKING} {NAMES}"), &[]).await.map_err(broken)?;
     match holder {
         Some(holder) => Ok(Some(format!("{holder} holds a lock that driftless needs"))),
         None => client.query_opt_scalar(LONGEST_RUNNING, &[]).await.map_err(broken),

@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 use tokio_postgres::{Client, Statement};
 
 use super::destination::Destination;
-use crate::conn::{self, translate};
+use crate::conn::{self, Query as _, translate};
 use crate::shape::Shape;
 
 /// Settings that every role may change.
@@ -96,23 +96,20 @@ impl Session {
     pub(crate) async fn open(destination: &Destination) -> Result<Self> {
         let client = destination.endpoint.session(&conn::Session::WRITE).await?;
         let broken = |error| translate(&error, "set up a session at the destination");
-        client.batch_execute(UNPRIVILEGED).await.map_err(broken)?;
-        let logs_parameters = guard(&client).await.map_err(broken)?;
-        let text = "select pg_is_in_recovery(), coalesce(current_schema(), ''), \
-            has_database_privilege(current_database(), 'temporary')";
-        let row = client.query_one(text, &[]).await.map_err(broken)?;
-        let (standby, schema, temporaries): (bool, String, bool) = (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
-        if standby {
-            // During a failover, perhaps only standbys answer for a while. So this error is transient.
-            return Err(Error::transient(
-                "cannot open the destination: its server is a standby; promote it, or connect to its primary",
-            ));
-        }
         let names: Vec<&str> = PRIVILEGED.iter().map(|(name, _)| *name).collect();
-        let text = "select name, setting from pg_settings where name = any($1)";
-        let rows = client.query(text, &[&names]).await.map_err(broken)?;
+        let (prepared, logs_parameters, primary, row, settings) = tokio::join!(
+            client.batch_execute(UNPRIVILEGED),
+            guard(&client),
+            refuse_standby(&client),
+            client
+                .row("select coalesce(current_schema(), ''), has_database_privilege(current_database(), 'temp')", &[]),
+            async { client.rows("select name, setting from pg_settings where name = any($1)", &[&names]).await },
+        );
+        let (logs_parameters, (), row) =
+            (prepared.and(logs_parameters).map_err(broken)?, primary?, row.map_err(broken)?);
+        let (schema, temporaries) = (get(&row, 0)?, get(&row, 1)?);
         let set: HashMap<String, String> =
-            rows.iter().map(|row| Ok((get(row, 0)?, get(row, 1)?))).collect::<Result<_>>()?;
+            settings.map_err(broken)?.iter().map(|row| Ok((get(row, 0)?, get(row, 1)?))).collect::<Result<_>>()?;
         // Only members of pg_read_all_settings may see some log settings. A setting that driftless cannot see counts as
         // refused.
         let refused = PRIVILEGED.iter().filter(|(name, value)| set.get(*name).map(String::as_str) != Some(*value));
@@ -157,6 +154,20 @@ impl Session {
             self.temporary.len() - 1
         });
         format!("pg_temp.driftless_feed_{index}")
+    }
+}
+
+/// Fails if the destination's server is a standby. That is transient: during a failover, perhaps only standbys answer.
+pub(crate) async fn refuse_standby(client: &Client) -> Result<()> {
+    match client
+        .value("select pg_is_in_recovery()", &[])
+        .await
+        .map_err(|error| translate(&error, "open the destination"))?
+    {
+        true => Err(Error::transient(
+            "cannot open the destination: its server is a standby; promote it, or connect to its primary",
+        )),
+        false => Ok(()),
     }
 }
 
@@ -214,6 +225,6 @@ pub(crate) async fn guard(client: &Client) -> Result<bool, tokio_postgres::Error
          end loop; end $guarded$",
         pairs.join(", ")
     );
-    client.batch_execute(&text).await?;
-    client.query_one_scalar(LOGS_PARAMETERS, &[]).await
+    let (set, logs_parameters) = tokio::join!(client.batch_execute(&text), client.value(LOGS_PARAMETERS, &[]));
+    set.and(logs_parameters)
 }

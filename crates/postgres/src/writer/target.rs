@@ -12,7 +12,7 @@ use super::destination::Destination;
 use super::session::{Session, get};
 use super::sql::{FeedColumn, Form};
 use super::widen;
-use crate::conn::translate;
+use crate::conn::{Parameters, Query as _, translate};
 use crate::ddl::{qualified, quote};
 use crate::name;
 use crate::shape::{Column, Shape};
@@ -107,14 +107,21 @@ impl Target {
         let attempt = format!("look up table {full:?} in the destination");
         let broken = |error: tokio_postgres::Error| translate(&error, &attempt);
         let client = &session.client;
-        let Some(row) = client.query_opt(TABLE, &[&schema, &name]).await.map_err(broken)? else { return Ok(None) };
+        let Some(row) = client.first_row(TABLE, &[&schema, &name]).await.map_err(broken)? else { return Ok(None) };
         let (oid, kind, truncate): (u32, String, bool) = (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
         let unlogged = get(&row, 3)?;
         if kind != "r" && kind != "p" {
             return Err(Error::config(format!("cannot {attempt}: the relation with that name is not a table")));
         }
+        let sql = qualified(schema, name);
+        // All rows of a partitioned table are in its partitions.
+        let rows = if kind == "p" { sql.clone() } else { format!("only {sql}") };
+        let empty = format!("select not exists (select from {rows})");
+        let table: Parameters<'_> = &[&oid];
+        let (found, unique, was_empty) =
+            tokio::join!(client.rows(COLUMNS, table), client.values(UNIQUE, table), client.value(&empty, &[]));
         let mut columns = Vec::new();
-        for row in client.query(COLUMNS, &[&oid]).await.map_err(broken)? {
+        for row in found.map_err(broken)? {
             let name: String = get(&row, 0)?;
             columns.push(TargetColumn {
                 quoted: quote(&name),
@@ -130,12 +137,7 @@ impl Target {
                 older: get(&row, 9)?,
             });
         }
-        let unique = client.query_scalar(UNIQUE, &[&oid]).await.map_err(broken)?;
-        let sql = qualified(schema, name);
-        // All rows of a partitioned table are in its partitions.
-        let rows = if kind == "p" { sql.clone() } else { format!("only {sql}") };
-        let empty = format!("select not exists (select from {rows})");
-        let was_empty = client.query_one_scalar(&empty, &[]).await.map_err(broken)?;
+        let (unique, was_empty) = (unique.map_err(broken)?, was_empty.map_err(broken)?);
         Ok(Some(Self { name: full, sql, rows, oid, columns, unique, truncate, was_empty, unlogged }))
     }
 
@@ -203,7 +205,7 @@ impl Target {
 /// # Errors
 /// Config if a table of the stream is unlogged, but the source's table is not.
 pub(crate) async fn refuse_unlogged(session: &Session, to: &Destination) -> Result<()> {
-    let found = session.client.query(UNLOGGED, &[]).await;
+    let found = session.client.rows(UNLOGGED, &[]).await;
     for row in found.map_err(|error| translate(&error, "look for unlogged tables in the destination"))? {
         let (schema, name): (String, String) = (get(&row, 0)?, get(&row, 1)?);
         let Some(shape) = to.fitted(&name::text(&schema, &name)) else { continue };

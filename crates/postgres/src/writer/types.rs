@@ -11,7 +11,7 @@ use driftless_core::model::Changes;
 
 use super::destination::Destination;
 use super::session::Session;
-use crate::conn::translate;
+use crate::conn::{Query as _, translate};
 use crate::ddl::{collate, literal, qualified, quote};
 use crate::shape::{Shape, UserTypeKind};
 
@@ -48,7 +48,7 @@ pub(crate) async fn add_missing(destination: &Destination, changes: &Changes) ->
             let name = qualified(&one.schema, &one.name);
             let attempt = format!("write to table {:?} of the destination: its type {name}", shape.full_name());
             let failed = |error| translate(&error, format!("look up type {name} at the destination"));
-            let there: Vec<String> = session.client.query_one_scalar(parts, &[&name]).await.map_err(failed)?;
+            let there: Vec<String> = session.client.value(parts, &[&name]).await.map_err(failed)?;
             let statements = match &one.kind {
                 UserTypeKind::Enum(labels) => additions(&name, labels, &there),
                 UserTypeKind::Composite(fields) => attributes(&name, fields, &there),
