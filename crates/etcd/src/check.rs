@@ -10,7 +10,7 @@ use crate::connect::{Cluster, Connection};
 use crate::fault::{Cause, cause};
 use crate::layout::Keys;
 use crate::ledger;
-use crate::limits::{MeasuredLimits, TxnSize};
+use crate::limits::MeasuredLimits;
 use crate::options::{Options, Role};
 use crate::read::KeyReader;
 
@@ -197,7 +197,7 @@ async fn check_writing(cluster: &Cluster, data: Vec<u8>, found: &mut Vec<Finding
     let measured = MeasuredLimits::default();
     match measured.learn(cluster).await {
         Ok(()) => {
-            let TxnSize { ops, bytes } = measured.max_txn();
+            let (ops, bytes) = (measured.max_txn().nested_ops(), measured.max_txn().bytes);
             let what = format!(
                 "one transaction can hold {ops} operations, and is assumed to hold {} KiB; driftless splits larger \
                  transactions of the source, and logs and counts them",

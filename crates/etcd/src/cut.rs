@@ -1,86 +1,78 @@
 //! Divides a range of keys into parts with about the same number of keys. Only counts keys, and reads no values.
 //!
 //! One request returns the key count and the first key of a range. `cuts` treats the keys as a tree with one level for
-//! each byte. It splits a branch further if the branch alone would fill more than half of a part.
+//! each byte. In each round it splits all branches that alone would fill more than half of a part, and counts their
+//! pieces side by side.
 
 use driftless_core::error::Result;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::layout::after_all;
 
 /// LIMIT: the most count requests for dividing one range. The server answers each from its in-memory index.
 const MAX_REQUESTS: usize = 2_000;
-
-/// A branch of the tree: keys that begin with the same bytes.
-struct Branch {
-    first: Vec<u8>,
-    /// The end of the branch's key range, exclusive.
-    end: Vec<u8>,
-    count: u64,
-    /// How many leading bytes all keys of the branch share.
-    depth: usize,
-}
+/// LIMIT: levels by which one round goes down a branch, and neighbours that it splits off at the top level.
+const FAN_OUT: usize = 16;
+/// LIMIT: concurrent requests.
+const AT_ONCE: usize = 64;
 
 /// Divides the keys from `from` to `end` into at most `parts` parts, and returns the keys at which to split. `end` is
-/// exclusive; a single zero byte means unbounded. `depth` is the length of the prefix that all keys share. The callback
+/// exclusive; a single zero byte means unbounded. A part should have at least `least` keys. The callback
 /// `ask` returns the key count and the first key of a range.
 pub(crate) async fn cuts<F>(
     (from, end): (Vec<u8>, Vec<u8>),
-    depth: usize,
+    least: u64,
     parts: usize,
     ask: impl Fn(Vec<u8>, Vec<u8>) -> F,
 ) -> Result<Vec<Vec<u8>>>
 where
     F: Future<Output = Result<(u64, Option<Vec<u8>>)>>,
 {
-    let (total, first) = ask(from, end.clone()).await?;
-    let (Some(first), true) = (first, parts > 1) else { return Ok(Vec::new()) };
-    let part = total.div_ceil(parts as u64).max(1);
-    let mut left = MAX_REQUESTS;
-    let mut open = vec![Branch { first, end, count: total, depth }];
+    if parts < 2 {
+        return Ok(Vec::new());
+    }
+    let (mut uncounted, mut branches) = (vec![(from, end)], Vec::new());
+    let (mut part, mut left) = (None, MAX_REQUESTS);
+    while !uncounted.is_empty() {
+        let asked: Vec<_> = uncounted.iter().map(|(from, end)| ask(from.clone(), end.clone())).collect();
+        let counted: Vec<_> = stream::iter(asked).buffered(AT_ONCE).try_collect().await?;
+        for ((_, end), (count, first)) in std::mem::take(&mut uncounted).into_iter().zip(counted) {
+            if part.is_none() && count < 2 * least {
+                return Ok(Vec::new());
+            }
+            let (part, Some(first)) = (*part.get_or_insert(count.div_ceil(parts as u64).max(least)), first) else {
+                continue;
+            };
+            if count > part.div_ceil(2) && left > 0 {
+                let bounds = [vec![first.clone()], inner_bounds(&first, &end), vec![end]].concat();
+                left = left.saturating_sub(bounds.len());
+                uncounted.extend(bounds.windows(2).map(|pair| (pair[0].clone(), pair[1].clone())));
+            } else {
+                branches.push((first, count));
+            }
+        }
+    }
+    branches.sort();
     let (mut cuts, mut passed) = (Vec::new(), 0);
-    while let Some(branch) = open.pop() {
-        if branch.count > part.div_ceil(2) && branch.count > 1 && left > 0 {
-            let mut inner = branches(branch, &mut left, &ask).await?;
-            inner.reverse();
-            open.extend(inner);
-            continue;
+    for (first, count) in branches {
+        if part.is_some_and(|part| passed >= part * (cuts.len() as u64 + 1)) && cuts.len() + 1 < parts {
+            cuts.push(first);
         }
-        if passed >= part * (cuts.len() as u64 + 1) && cuts.len() + 1 < parts {
-            cuts.push(branch.first);
-        }
-        passed += branch.count;
+        passed += count;
     }
     Ok(cuts)
 }
 
-/// Splits the branch `whole` into sub-branches, one for each value of the byte after its shared prefix. Returns them in
-/// key order. `left`: how many more count requests this function may send.
-async fn branches<F>(whole: Branch, left: &mut usize, ask: &impl Fn(Vec<u8>, Vec<u8>) -> F) -> Result<Vec<Branch>>
-where
-    F: Future<Output = Result<(u64, Option<Vec<u8>>)>>,
-{
-    let mut found = Vec::new();
-    let (mut first, mut remaining) = (whole.first, whole.count);
-    loop {
-        let next = match first.get(..=whole.depth) {
-            Some(head) => after_all(head),
-            // The first key is exactly the shared bytes. It becomes a branch of its own.
-            None => [&first[..], b"\0"].concat(),
-        };
-        let ended = next == b"\0" || (whole.end != b"\0" && next >= whole.end);
-        let (later, key) = if ended || *left == 0 {
-            (0, None)
-        } else {
-            *left -= 1;
-            ask(next.clone(), whole.end.clone()).await?
-        };
-        let end = if key.is_some() { next } else { whole.end.clone() };
-        // Clients write keys between two counts, so `later` may be larger than `remaining`.
-        let count = remaining.saturating_sub(later);
-        found.push(Branch { first, end, count, depth: whole.depth + 1 });
-        let Some(key) = key else { return Ok(found) };
-        (first, remaining) = (key, later);
-    }
+/// Returns the keys at which to split the branch from its `first` key to `end`, in their order.
+fn inner_bounds(first: &[u8], end: &[u8]) -> Vec<Vec<u8>> {
+    let is_inside = |bound: &Vec<u8>| **bound > *first && (end == b"\0" || **bound < *end);
+    let levels = (1..=first.len()).map(|length| after_all(&first[..length])).chain([[first, b"\0"].concat()]);
+    let mut bounds: Vec<_> = levels.filter(is_inside).take(FAN_OUT).collect();
+    let neighbours = std::iter::successors(bounds.first().cloned(), |bound| Some(after_all(bound)).filter(is_inside));
+    bounds.extend(neighbours.take(FAN_OUT));
+    bounds.sort();
+    bounds.dedup();
+    bounds
 }
 
 #[cfg(test)]
@@ -104,7 +96,7 @@ mod tests {
             async move { Ok((found.len() as u64, found.first().cloned())) }
         };
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let cuts = runtime.block_on(cuts((from.to_vec(), end.to_vec()), 0, parts, ask)).unwrap();
+        let cuts = runtime.block_on(cuts((from.to_vec(), end.to_vec()), 1, parts, ask)).unwrap();
         assert!(cuts.is_sorted() && cuts.len() < parts.max(1));
         let begins = std::iter::once(from.to_vec()).chain(cuts.iter().cloned());
         let ends = cuts.iter().cloned().chain([end.to_vec()]);
@@ -146,6 +138,6 @@ mod tests {
         let (cuts, sizes, _) = cut(&set(&[b"k", b"ka", b"kb", b"kc"]), b"\0", b"\0", 2);
         assert_eq!((cuts, sizes), (vec![b"kb".to_vec()], vec![2, 2]));
         let (cuts, _, asked) = cut(&set(&[b"k", b"ka", b"kb", b"kc"]), b"\0", b"\0", 1);
-        assert_eq!((cuts.len(), asked), (0, 1));
+        assert_eq!((cuts.len(), asked), (0, 0));
     }
 }

@@ -52,7 +52,7 @@ mod watch;
 
 use std::sync::Arc;
 
-pub use connect::Cluster;
+pub use connect::{Cluster, RecentConnection};
 use driftless_core::endpoint::Registration;
 use driftless_core::model::Backend;
 pub use endpoint::settings::EtcdSettings;

@@ -7,7 +7,7 @@ use driftless_core::convert::Largest;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Layout;
 use driftless_core::sink::Limits;
-use etcd_client::{Compare, CompareOp, Txn};
+use etcd_client::{Compare, CompareOp, Txn, TxnOp};
 use parking_lot::Mutex;
 
 use crate::connect::Cluster;
@@ -44,6 +44,24 @@ pub(crate) struct TxnSize {
     pub ops: usize,
     /// The size of the request in bytes.
     pub bytes: usize,
+}
+
+impl TxnSize {
+    /// Returns how many operations fit with [`TxnSize::nest`].
+    pub(crate) fn nested_ops(self) -> usize {
+        (self.ops / 2).pow(2).min(MAX_TXN.ops)
+    }
+
+    /// Puts `ops` into inner transactions, if they are too many for one. The whole stays atomic. etcd limits the sum of
+    /// the levels' lengths: see `checkTxnRequest` in its `v3rpc/key.go`.
+    pub(crate) fn nest(self, ops: Vec<TxnOp>) -> Vec<TxnOp> {
+        if ops.len() <= self.ops {
+            return ops;
+        }
+        let (width, mut ops) = (self.ops / 2, ops.into_iter());
+        let count = ops.len().div_ceil(width);
+        (0..count).map(|_| TxnOp::txn(Txn::new().and_then(ops.by_ref().take(width).collect::<Vec<_>>()))).collect()
+    }
 }
 
 /// The limits of a cluster, as far as they are known.
@@ -120,25 +138,20 @@ pub(crate) fn stored(layout: Layout, key: &[u8], value: &[u8]) -> usize {
 /// Returns how many of the source's changes one commit can take. `prefix`: the length of the prefix. `most_bytes`: the
 /// configured limit for a request.
 pub(crate) fn limits(max_txn: TxnSize, layout: Layout, prefix: usize, most_bytes: Option<usize>) -> Limits {
-    let changes = max_txn.ops.saturating_sub(RECORD_OPS).max(1);
     let bytes = most_bytes.map_or(max_txn.bytes, |most| max_txn.bytes.min(most));
+    let changes = max_txn.nested_ops().saturating_sub(RECORD_OPS).min(bytes / 4 / (prefix + OP_OVERHEAD)).max(1);
     let bytes = bytes.saturating_sub(RECORD + changes * (prefix + OP_OVERHEAD));
     // Base64 turns three bytes into four.
     let bytes = if layout == Layout::Cluster { bytes / 4 * 3 } else { bytes };
     Limits { changes, bytes: bytes.max(4 << 10), stage: false, in_flight: IN_FLIGHT }
 }
 
-/// Measures how many operations a transaction can have, up to [`MAX_TXN`].
+/// Measures how many operations a transaction can have, up to etcd's default. That is enough for [`MAX_TXN`].
 async fn ops(cluster: &Cluster) -> Result<usize> {
-    if accepts_ops(cluster, MAX_TXN.ops).await? {
-        return Ok(MAX_TXN.ops);
-    }
-    // The highest count known to be accepted, and the lowest known to be refused. Nearly every server has the default.
-    let (mut least, mut most) = (0, MAX_TXN.ops);
-    for next in [ETCD_DEFAULT.ops, ETCD_DEFAULT.ops + 1] {
-        if most > next {
-            if accepts_ops(cluster, next).await? { least = next } else { most = next }
-        }
+    // The highest count known to be accepted, and the lowest known to be refused.
+    let (mut least, mut most) = (0, ETCD_DEFAULT.ops);
+    if accepts_ops(cluster, most).await? {
+        return Ok(most);
     }
     while most - least > 1 {
         let next = usize::midpoint(least, most);
@@ -166,14 +179,14 @@ mod tests {
         for max_txn in [ETCD_DEFAULT, MAX_TXN, TxnSize { ops: 16, bytes: 300_000 }] {
             for (layout, prefix) in [(Layout::Raw, 1), (Layout::Cluster, 200)] {
                 let limits = limits(max_txn, layout, prefix, None);
-                assert!(limits.changes + RECORD_OPS <= max_txn.ops && !limits.stage);
+                assert!(limits.changes + RECORD_OPS <= max_txn.nested_ops() && !limits.stage);
                 let values = if layout == Layout::Raw { limits.bytes } else { limits.bytes.div_ceil(3) * 4 };
                 let request = values + limits.changes * (prefix + OP_OVERHEAD) + RECORD;
                 assert!(request <= max_txn.bytes + 4, "{max_txn:?}: {request}");
             }
         }
         let less = limits(ETCD_DEFAULT, Layout::Raw, 1, Some(500_000));
-        assert!(less.bytes < 500_000 && less.changes == 119);
+        assert!(less.bytes < 500_000 && less.changes == 2_039);
     }
 
     #[test]

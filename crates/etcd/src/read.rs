@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Op};
+use driftless_core::model::{Batch, Layout, Op};
 use driftless_core::telemetry;
 use etcd_client::proto::{PbKeyValue, PbRangeResponse, PbTxnOpResponse};
 use etcd_client::{Error as ClientError, GetOptions, GetResponse, Txn, TxnOp, TxnResponse};
@@ -26,8 +26,10 @@ use crate::page_bounds::{Answer, Branches};
 /// LIMIT: keys of one page. The server builds the whole answer in memory before the client can refuse it as too large.
 /// In the worst case, each value has 1.5 MiB, etcd's default limit. Then one page takes 750 MiB of the server's memory.
 const MAX_KEYS: usize = 500;
+/// LIMIT: the same in Teleport's layout. Its items are small, and its auth servers read whole prefixes at once.
+const MAX_ITEMS: usize = 4_000;
 /// LIMIT: bytes of one page, so that the answer stays far below [`MAX_ANSWER`] even if its values turn out large.
-const PAGE_BYTES: usize = 1 << 20;
+const PAGE_BYTES: usize = 2 << 20;
 /// LIMIT: operations per transaction, etcd's default. If the server refuses that many, the reader sends fewer.
 const MAX_OPS: usize = 128;
 
@@ -120,8 +122,9 @@ impl KeyReader {
     ) -> Result<(Vec<PbKeyValue>, Option<Vec<u8>>)> {
         const ATTEMPT: &str = "scan keys";
         let branch = self.branches.lock().take(from);
+        let most = if self.keys.layout() == Layout::Cluster { MAX_ITEMS } else { MAX_KEYS };
         loop {
-            let limit = self.guess(|guess| (bytes.min(PAGE_BYTES) / guess.row).clamp(1, MAX_KEYS));
+            let limit = self.guess(|guess| (bytes.min(PAGE_BYTES) / guess.row).clamp(1, most));
             let until = branch.until(from, end);
             let options = self.options().with_limit(i64::try_from(limit).unwrap_or(1)).with_range(until.clone());
             match self.get_once(ATTEMPT, from, &options).await? {
@@ -250,8 +253,8 @@ impl KeyReader {
     fn learn(&self, rows: &[PbKeyValue]) {
         let bytes: usize = rows.iter().map(|row| row.key.len() + row.value.len() + 64).sum();
         if let Some(row) = bytes.checked_div(rows.len()) {
-            // The guess rises at once and falls slowly: unexpectedly large rows cost memory, small ones only time.
-            self.guess(|guess| guess.row = row.max((guess.row * 3 + row) / 4));
+            // The guess rises at once and falls in steps: unexpectedly large rows cost memory, small ones only time.
+            self.guess(|guess| guess.row = row.max(guess.row / 2));
         }
     }
 }

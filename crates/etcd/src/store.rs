@@ -20,6 +20,8 @@ use crate::read::KeyReader;
 
 /// LIMIT: the most ranges of a scan, even if the caller asks for more.
 const MAX_RANGES: usize = 1024;
+/// LIMIT: keys of the smallest range that is worth its round trips.
+const SMALLEST_RANGE: u64 = 2_000;
 
 /// Reads the rows under one prefix of a cluster.
 pub struct EtcdStore {
@@ -36,9 +38,8 @@ impl EtcdStore {
     async fn cut(&self, count: usize) -> Result<Vec<Range>> {
         let keys = &self.reader.keys;
         let whole = (keys.first(b""), keys.end(b""));
-        let depth = self.reader.cluster.options().prefix.len();
         let ask = |from, end| self.reader.count(from, end);
-        let stored = cuts(whole, depth, count.clamp(1, MAX_RANGES), ask).await?;
+        let stored = cuts(whole, SMALLEST_RANGE, count.clamp(1, MAX_RANGES), ask).await?;
         let found = stored.iter().filter_map(|stored| keys.key(stored)).filter(|key| !key.is_empty());
         let ends: Vec<&[u8]> = [&b""[..]].into_iter().chain(found).chain([&b""[..]]).collect();
         Ok(ends.windows(2).map(|pair| self.named(between(pair[0], pair[1]))).collect())
@@ -68,7 +69,8 @@ impl EtcdStore {
                 return Ok(batch);
             };
             next = next_page;
-            if batch.bytes() >= fill_bytes
+            // A little room is not worth another round trip.
+            if batch.bytes() > fill_bytes / 2
                 && let Some(last) = batch.len().checked_sub(1)
                 && !batch.row(last).key.is_empty()
             {

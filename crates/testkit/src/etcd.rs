@@ -615,7 +615,6 @@ pub struct Proxy {
 
 /// The state that all connections of a proxy share.
 struct Sky {
-    delay: Mutex<std::time::Duration>,
     weather: Mutex<Weather>,
     changed: Condvar,
     /// The number of bytes after which the proxy goes silent by itself; 0 for never.
@@ -659,8 +658,8 @@ impl Proxy {
     pub fn to(target: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let (changed, left, awaited, open, delay) = Default::default();
-        let sky = Arc::new(Sky { weather: Mutex::new(Weather::Fair), changed, left, awaited, open, delay });
+        let (changed, left, awaited, open) = Default::default();
+        let sky = Arc::new(Sky { weather: Mutex::new(Weather::Fair), changed, left, awaited, open });
         let shared = Arc::clone(&sky);
         let target = Arc::new(Mutex::new(target));
         let aim = Arc::clone(&target);
@@ -703,11 +702,6 @@ impl Proxy {
             open.iter().filter_map(Weak::upgrade).for_each(|sockets| close(&sockets[0], &sockets[1]));
         }
         self.sky.changed.notify_all();
-    }
-
-    /// Makes each piece of data wait this long, in both directions.
-    pub fn delay(&self, by: std::time::Duration) {
-        *self.sky.delay.lock().unwrap() = by;
     }
 
     /// Makes the proxy go silent after it has forwarded this many more bytes, both directions together.
@@ -755,8 +749,6 @@ fn pump(mut from: &TcpStream, mut to: &TcpStream, sky: &Sky, is_client: bool) {
         if is_client {
             sky.asked(&bytes[..count]);
         }
-        let delay = *sky.delay.lock().unwrap();
-        std::thread::sleep(delay);
         // A silent proxy also holds back the end of a connection.
         if sky.after_silence() == Weather::Cut || count == 0 || to.write_all(&bytes[..count]).is_err() {
             return close(from, to);

@@ -287,9 +287,9 @@ fn small_transactions_are_atomic_and_oversized_ones_are_counted() {
         line.map_or(0, |line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap())
     };
     assert_eq!(split(), 0);
-    put_at_once(&source, 1_000, "many");
+    put_at_once(&source, 3_000, "many");
     site.until_caught_up(PATIENCE);
-    assert_eq!(sink.server.dump(&format!("{}/one/", sink.prefix)).len(), 1_000);
+    assert_eq!(sink.server.dump(&format!("{}/one/", sink.prefix)).len(), 3_000);
     assert_eq!(split(), 1);
     assert_eq!(site.log().matches("larger than the destination accepts in one commit").count(), 1, "{}", site.log());
     assert!(program.stop(PATIENCE).success());
@@ -401,7 +401,7 @@ fn check_reports_missing_permissions_and_limits_without_writing() {
     assert_eq!(site.run("clone", &[]).code, Some(2), "an operator must grant a missing permission");
     server.ctl(&["--user", &root, "role", "grant-permission", "writer", "--prefix=true", "readwrite", "/driftless/"]);
     let fine = said(0);
-    assert!(fine.contains("128 operations, and is assumed to hold 1536 KiB"), "{fine}");
+    assert!(fine.contains("2048 operations, and is assumed to hold 1536 KiB"), "{fine}");
     let revision_of = |said: &str| said.split("\"revision\":").nth(1).map(|rest| rest[..3].to_owned());
     assert_eq!(revision_of(&before), revision_of(&revision()), "`check` must not write");
     site.done("clone", &[]);

@@ -34,6 +34,8 @@ pub(crate) const MAX_ANSWER: usize = 32 << 20;
 /// If all reachable peers belong to a different cluster for this long, driftless assumes that the original cluster was
 /// replaced. Until then, the original may just be down.
 const REPLACED_AFTER: Duration = Duration::from_secs(60);
+/// LIMIT: how long a connection is a [`RecentConnection`].
+const RECENT: Duration = Duration::from_secs(30);
 
 /// The result of a call of the client library.
 pub(crate) type Reply<T> = Result<T, ClientError>;
@@ -46,6 +48,34 @@ struct Inner {
     options: Options,
     state: Mutex<ConnectionState>,
     leases: LeaseCache,
+    recent: RecentConnection,
+}
+
+/// The newest connection of one configured side. A command opens a side many times, and each login takes five round
+/// trips. Clones share it. All are equal, because it is no setting.
+#[derive(Clone, Default)]
+pub struct RecentConnection(Arc<Mutex<Option<Made>>>);
+
+struct Made {
+    at: Instant,
+    options: Options,
+    /// The index of the peer.
+    index: usize,
+    live: Connection,
+}
+
+impl PartialEq for RecentConnection {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for RecentConnection {}
+
+impl std::fmt::Debug for RecentConnection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RecentConnection").finish_non_exhaustive()
+    }
 }
 
 #[derive(Default)]
@@ -123,13 +153,18 @@ impl Connection {
 impl Cluster {
     /// Creates a cluster from its options. Reads the files that they name, but connects to nothing.
     pub fn new(options: &Options) -> Result<Self> {
+        Self::sharing(options, RecentConnection::default())
+    }
+
+    /// The same, but begins with the `recent` connection to the same peers, if there is one.
+    pub(crate) fn sharing(options: &Options, recent: RecentConnection) -> Result<Self> {
         if options.peers.is_empty() {
             return Err(Error::config("cannot connect to etcd: `peers` is empty"));
         }
         tls::endpoints(options)?;
         user(options)?;
         let leases = LeaseCache::new(options.lease_budget);
-        Ok(Self(Arc::new(Inner { options: options.clone(), state: Mutex::default(), leases })))
+        Ok(Self(Arc::new(Inner { options: options.clone(), state: Mutex::default(), leases, recent })))
     }
 
     /// Returns the cached answers about the cluster's leases.
@@ -146,7 +181,15 @@ impl Cluster {
     pub async fn live(&self) -> Result<Connection> {
         // Never hold this lock across an await: if the runtime stops polling one caller there, all others would wait.
         let (next, cluster) = {
-            let state = self.state();
+            let mut state = self.state();
+            if state.made == 0
+                && let Some(Made { at, options, index, live }) = &*self.0.recent.0.lock()
+                && at.elapsed() < RECENT
+                && options.connects_like(self.options())
+            {
+                (state.made, state.next, state.cluster) = (live.number, *index, Some(live.cluster));
+                state.live = Some(live.clone());
+            }
             if let Some(live) = &state.live {
                 return Ok(live.clone());
             }
@@ -179,6 +222,8 @@ impl Cluster {
                     state.other_cluster_since = None;
                     live.number = state.made;
                     (state.next, state.cluster) = (index, Some(live.cluster));
+                    *self.0.recent.0.lock() =
+                        Some(Made { at: Instant::now(), options: self.options().clone(), index, live: live.clone() });
                     return Ok(state.live.insert(live).clone());
                 }
                 Err(error) => {
@@ -221,7 +266,7 @@ impl Cluster {
     pub fn forget(&self, live: &Connection) {
         let mut state = self.state();
         if state.live.as_ref().is_some_and(|held| held.number == live.number) {
-            state.live = None;
+            (state.live, *self.0.recent.0.lock()) = (None, None);
             state.next = (state.next + 1) % self.options().peers.len();
         }
     }

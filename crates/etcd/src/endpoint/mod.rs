@@ -45,7 +45,8 @@ fn open(settings: &EtcdSettings, pipeline: &PipelineOptions<'_>, side: Side) -> 
         journaled: pipeline.journaled,
         ..settings.options.clone()
     };
-    let cluster = Cluster::new(&options).map_err(|error| error.during(format!("open `{side}`")))?;
+    let cluster =
+        Cluster::sharing(&options, settings.recent.clone()).map_err(|error| error.during(format!("open `{side}`")))?;
 
     let place = format!("etcd {} {}", options.peers.join(","), options.prefix);
     let apart = src.zip(dst).is_some_and(|(src, dst)| src.is_apart(dst));

@@ -16,6 +16,7 @@ use driftless_core::model::{Dataset, Layout, is_loopback};
 use driftless_core::yaml::Section;
 use serde_json::Value;
 
+use crate::connect::RecentConnection;
 use crate::layout::{overlap, span};
 use crate::{Options, Role, body, endpoint};
 
@@ -27,6 +28,8 @@ pub struct EtcdSettings {
     pub prefix: Option<String>,
     /// All other options, without stream and prefix.
     pub options: Options,
+    /// The connection with which each opening of this side begins.
+    pub recent: RecentConnection,
 }
 
 /// The prefix of driftless' own records in a destination. It never holds data.
@@ -58,7 +61,7 @@ pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Ar
     both("username", "password_file", user.is_some(), password.is_some())?;
     (options.identity, options.user) = (certificate.zip(key), user.zip(password));
     keys.finish()?;
-    Ok(Arc::new(EtcdSettings { prefix, options }))
+    Ok(Arc::new(EtcdSettings { prefix, options, recent: RecentConnection::default() }))
 }
 
 impl Settings for EtcdSettings {

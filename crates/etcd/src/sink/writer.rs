@@ -91,7 +91,7 @@ impl EtcdLane {
                 None => TxnOp::delete(key, None),
             });
         }
-        let apart = folded.clears && folded.len() + ops.len() > prefix.measured.max_txn().ops;
+        let apart = folded.clears && folded.len() + ops.len() > prefix.measured.max_txn().nested_ops();
         if apart {
             // The clear does not fit into one transaction with the changes after it.
             match self.compare(commit.number, vec![folded.clear()]).await? {
@@ -106,7 +106,7 @@ impl EtcdLane {
         }
         folded.operations(&leases, apart, &mut ops)?;
         let count = ops.len();
-        match self.compare(commit.number, ops).await? {
+        match self.compare(commit.number, prefix.measured.max_txn().nest(ops)).await? {
             Ok(answer) => Ok(Some(answer)),
             Err(error) if cause(&error) == Cause::NoLease => {
                 prefix.grants.forget(&leases);

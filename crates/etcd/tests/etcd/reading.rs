@@ -96,7 +96,7 @@ async fn raw_keys_may_be_any_bytes_except_our_own_records() {
 async fn every_key_is_scanned_once_for_any_number_of_ranges() {
     for server in etcd::each_version() {
         let prefix = etcd::prefix("ranges");
-        let wanted: BTreeSet<String> = (0..1_500u32)
+        let wanted: BTreeSet<String> = (0..16_000u32)
             .flat_map(|n| {
                 let id = n.wrapping_mul(2_654_435_761);
                 [format!("/nodes/default/{id:08x}"), format!("/nodes/default/{id:08x}-more")]
@@ -109,7 +109,7 @@ async fn every_key_is_scanned_once_for_any_number_of_ranges() {
             .collect();
         put_all(server, &writes);
         let reads = store(&options(server, &prefix));
-        for (ranges, bytes) in [(1, 4_000), (4, 20_000), (16, 1 << 20)] {
+        for (ranges, bytes) in [(1, 40_000), (4, 200_000), (16, 1 << 20)] {
             let cut = reads.ranges(ranges).await.unwrap();
             assert_eq!(cut.len(), ranges);
             let rows = scan(&reads, ranges, bytes).await;

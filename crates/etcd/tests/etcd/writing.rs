@@ -104,10 +104,10 @@ async fn commits_use_the_servers_limits_and_never_exceed_them() {
     let setup = Setup { options: &["--max-txn-ops=20", "--max-request-bytes=400000"], ..Setup::default() };
     let small = Etcd::start("small", Release::usual(), &setup);
     for (server, ops, bytes) in [
-        (etcd::sink(), 128, 1_572_864),
-        (etcd::old(), 128, 1_572_864),
-        (etcd::wide(), 1000, 1_572_864),
-        (&small, 20, 400_000),
+        (etcd::sink(), 2_048, 1_572_864),
+        (etcd::old(), 2_048, 1_572_864),
+        (etcd::wide(), 2_048, 1_572_864),
+        (&small, 100, 400_000),
     ] {
         for layout in [Layout::Cluster, Layout::Raw] {
             let configured = (bytes != 1_572_864).then_some(bytes);
@@ -140,12 +140,12 @@ async fn lower_server_limits_after_a_restart_give_smaller_commits() {
     let mut server = Etcd::start("shrinks", Release::usual(), &wide);
     let rig = into(&server, |_| ());
     let (_, mut writer) = rig.claim(None).await;
-    assert_eq!(rig.sink.limits().changes, 491);
+    assert_eq!(rig.sink.limits().changes, 2_039);
     server.stop();
     server.replace("--max-txn-ops=500", "--max-txn-ops=64");
     server.spawn();
     server.wait_ready();
-    let full = many(491, b"v");
+    let full = many(2_039, b"v");
     let told = loop {
         match writer.commit(commit(1, &puts(&full))).await {
             // The old connection fails once.
@@ -155,9 +155,9 @@ async fn lower_server_limits_after_a_restart_give_smaller_commits() {
     };
     assert_eq!(told.fault(), Fault::StageLost, "the lane restarts at its checkpoint: {told}");
     let (record, mut writer) = rig.claim(Some(1)).await;
-    assert_eq!((record.number, rig.sink.limits().changes), (0, 55));
-    writer.commit(commit(1, &puts(&full[..55]))).await.unwrap();
-    assert_eq!(rig.keys(&server).len(), 55);
+    assert_eq!((record.number, rig.sink.limits().changes), (0, 1_015));
+    writer.commit(commit(1, &puts(&full[..1_015]))).await.unwrap();
+    assert_eq!(rig.keys(&server).len(), 1_015);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -310,18 +310,19 @@ async fn a_clear_replaces_all_keys_of_its_prefix_only() {
         let (_, mut writer) = rig.claim(None).await;
         let neighbour = format!("{}2/other", rig.prefix.trim_end_matches('/'));
         server.put(&neighbour, "stays");
-        for (number, count) in [(1, 20), (3, 100)] {
+        for (number, count) in [(1, 20), (3, 200), (5, 2_000)] {
             let before = many(100, b"before");
             writer.commit(commit(number, &puts(&before))).await.unwrap();
             let mut rows: Vec<Change<'_>> = vec![(Op::Clear, "", b"", None)];
-            let after: Vec<_> = many(count, b"after").into_iter().map(|(key, v)| (key.replace("0", "1"), v)).collect();
+            let after: Vec<_> =
+                many(count, b"after").into_iter().map(|(key, v)| (key.replace("00", "0a"), v)).collect();
             let distinct: BTreeSet<_> = after.iter().map(|(key, _)| key.clone()).collect();
             rows.extend(puts(&after));
             let revision = server.revision();
             writer.commit(commit(number + 1, &rows)).await.unwrap();
             assert_eq!(rig.keys(server), distinct);
             let steps = server.revision() - revision;
-            assert!(steps >= if count == 20 { 1 } else { 2 });
+            assert_eq!(steps, if count < 2_000 { 1 } else { 2 });
         }
         assert_eq!(server.dump(&neighbour).len(), 1);
     }
