@@ -9,18 +9,21 @@
 use std::future::Future;
 
 use driftless_core::error::Result;
+use futures_util::future::try_join_all;
+use parking_lot::Mutex;
 
 /// LIMIT: keys that one probe of a range returns.
 const PROBE_KEYS: usize = 50;
 /// [`cuts`] stops splitting when there are this many heavy branches per part. A higher number makes the parts more even
 /// in size.
 const BRANCHES: usize = 4;
-/// LIMIT: how many requests one call of [`cuts`] may send. Together they take a second or two. About half of them are
-/// probes, and the others read a single key.
-const REQUESTS: usize = 300;
+/// LIMIT: how many requests one call of [`cuts`] may send.
+const REQUESTS: usize = 150;
+/// LIMIT: branches that are split side by side.
+const AT_ONCE: usize = 6;
 
 /// LIMIT: the most keys that one call of [`cuts`] reads, even in a huge table.
-pub(crate) const MAX_KEYS: usize = REQUESTS / 2 * PROBE_KEYS;
+pub(crate) const MAX_KEYS: usize = REQUESTS * PROBE_KEYS;
 
 /// A range of keys that begin with the same characters.
 struct Branch {
@@ -50,7 +53,7 @@ pub(crate) enum KeyQuery {
 /// Sends the requests for keys, and counts how many more are allowed.
 struct Prober<A> {
     ask: A,
-    left: usize,
+    left: Mutex<usize>,
 }
 
 impl<A, F> Prober<A>
@@ -58,27 +61,41 @@ where
     A: Fn(String, String, KeyQuery) -> F,
     F: Future<Output = Result<Vec<String>>>,
 {
-    async fn ask(&mut self, from: &str, end: &str, query: KeyQuery) -> Result<Vec<String>> {
-        self.left = self.left.saturating_sub(1);
-        (self.ask)(from.to_owned(), end.to_owned(), query).await
+    /// Returns `None` if no more requests are allowed.
+    async fn ask(&self, from: &str, end: &str, query: KeyQuery) -> Result<Option<Vec<String>>> {
+        match &mut *self.left.lock() {
+            0 => return Ok(None),
+            left => *left -= 1,
+        }
+        (self.ask)(from.to_owned(), end.to_owned(), query).await.map(Some)
     }
 
-    /// Splits the branch `whole` at the first character in which its keys differ. Returns the new branches in order.
-    async fn split(&mut self, whole: &Branch) -> Result<Vec<Branch>> {
-        let (mut found, mut first) = (Vec::new(), whole.first.clone());
-        let Some(last) = self.ask(&first, &whole.end, KeyQuery::Last).await?.pop() else { return Ok(found) };
-        let depth = first.chars().zip(last.chars()).take_while(|(one, other)| one == other).count();
-        loop {
-            let next = prefix_end(&first, depth);
-            let is_more = next <= last && self.left > 0;
-            let beyond = if is_more { self.ask(&next, &whole.end, KeyQuery::First(1)).await?.pop() } else { None };
-            let end = if beyond.is_some() { next } else { whole.end.clone() };
-            let probe = KeyQuery::First(PROBE_KEYS);
-            let count = if self.left > 0 { self.ask(&first, &end, probe).await?.len() } else { PROBE_KEYS };
-            found.push(Branch { first, end, count, is_split: false });
-            let Some(beyond) = beyond else { return Ok(found) };
-            first = beyond;
+    /// Splits the branch `whole` at the first character in which its keys differ. Returns the new branches in order, or
+    /// `None` if the requests run out.
+    async fn split(&self, whole: &Branch) -> Result<Option<Vec<Branch>>> {
+        let Some(last) = self.ask(&whole.first, &whole.end, KeyQuery::Last).await?.and_then(|mut keys| keys.pop())
+        else {
+            return Ok(None);
+        };
+        let depth = whole.first.chars().zip(last.chars()).take_while(|(one, other)| one == other).count();
+        let (mut found, mut from) = (Vec::new(), whole.first.clone());
+        while from <= last {
+            let Some(keys) = self.ask(&from, &whole.end, KeyQuery::First(PROBE_KEYS)).await? else { return Ok(None) };
+            let mut branches: Vec<_> = keys.chunk_by(|one, other| prefix_end(one, depth) > *other).collect();
+            // A full probe may end within a branch. The next one counts that.
+            if keys.len() == PROBE_KEYS && branches.len() > 1 {
+                branches.pop();
+            }
+            for keys in branches {
+                from = prefix_end(&keys[0], depth);
+                let end = from.clone().min(whole.end.clone());
+                found.push(Branch { first: keys[0].clone(), end, count: keys.len(), is_split: false });
+            }
+            if keys.len() < PROBE_KEYS {
+                break;
+            }
         }
+        Ok(Some(found))
     }
 }
 
@@ -96,17 +113,17 @@ where
     if parts < 2 {
         return Ok(Vec::new());
     }
-    let mut prober = Prober { ask, left: REQUESTS };
-    let seen = prober.ask(from, end, KeyQuery::First(PROBE_KEYS)).await?;
+    let prober = Prober { ask, left: Mutex::new(REQUESTS) };
+    let seen = prober.ask(from, end, KeyQuery::First(PROBE_KEYS)).await?.unwrap_or_default();
     let Some(first) = seen.first() else { return Ok(Vec::new()) };
     let mut all = vec![Branch { first: first.clone(), end: end.to_owned(), count: seen.len(), is_split: false }];
     let (mut level, mut families) = (0..1, Vec::new());
     let heavy = |all: &[Branch]| all.iter().filter(|branch| branch.heavy()).count();
-    while prober.left > 0 && (1..parts.saturating_mul(BRANCHES)).contains(&heavy(&all[level.clone()])) {
+    while (1..parts.saturating_mul(BRANCHES)).contains(&heavy(&all[level.clone()])) {
         let next = all.len();
-        for at in level {
-            if all[at].heavy() && prober.left > 0 {
-                let inner = prober.split(&all[at]).await?;
+        for some in level.filter(|at| all[*at].heavy()).collect::<Vec<_>>().chunks(AT_ONCE) {
+            let split = try_join_all(some.iter().map(|at| prober.split(&all[*at]))).await?;
+            for (at, inner) in some.iter().zip(split).filter_map(|(at, inner)| Some((*at, inner?))) {
                 families.push((at, all.len()..all.len() + inner.len()));
                 all.extend(inner);
             }
@@ -120,6 +137,7 @@ where
     }
     all.retain(|branch| !branch.is_split);
     all.sort_unstable_by(|a, b| a.first.cmp(&b.first));
+    all.dedup_by(|a, b| a.first == b.first);
     Ok(evenly(all, parts))
 }
 
