@@ -49,7 +49,7 @@ pub trait DiskFile: Send {
     fn write(&mut self, at: u64, bytes: &[u8]) -> io::Result<()>;
     /// Truncates the file to `length` bytes.
     fn cut(&mut self, length: u64) -> io::Result<()>;
-    /// Makes the file's bytes and length durable.
+    /// Makes the file's bytes and length durable, unless its folder is temporary.
     fn sync(&mut self) -> io::Result<()>;
 }
 
@@ -58,12 +58,13 @@ pub trait DiskFile: Send {
 pub struct Folder {
     path: PathBuf,
     lock: Option<Arc<File>>,
+    is_durable: bool,
 }
 
 impl Folder {
     /// Returns the folder at `path`, for reading only.
     pub fn at(path: &Path) -> Self {
-        Self { path: path.to_owned(), lock: None }
+        Self { path: path.to_owned(), lock: None, is_durable: true }
     }
 
     /// Opens the folder at `path` for writing, and creates it if it does not exist. As long as the returned value
@@ -91,7 +92,7 @@ impl Folder {
             }
             Err(TryLockError::Error(error)) => return Err(refused(error)),
         }
-        let folder = Self { path: path.to_owned(), lock: Some(Arc::new(lock)) };
+        let folder = Self { path: path.to_owned(), lock: Some(Arc::new(lock)), is_durable: true };
         for name in folder.names().map_err(refused)? {
             if path.join(&name).is_symlink() {
                 return refuse(&format!("its file {name} is a symbolic link; remove the link"));
@@ -104,6 +105,15 @@ impl Folder {
             }
         }
         Ok(folder)
+    }
+
+    /// The same for a journal that no process reads after a crash. Its files are never synced.
+    pub(crate) fn temporary(path: &Path) -> Result<Self> {
+        Ok(Self { is_durable: false, ..Self::own(path)? })
+    }
+
+    fn file(&self, options: &OpenOptions, name: &str) -> io::Result<Box<dyn DiskFile>> {
+        Ok(Box::new(FolderFile { file: options.open(self.path.join(name))?, is_durable: self.is_durable }))
     }
 }
 
@@ -157,11 +167,11 @@ impl Disk for Folder {
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(no_follow().write(true).create(true).truncate(true).open(self.path.join(name))?))
+        self.file(no_follow().write(true).create(true).truncate(true), name)
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(no_follow().write(self.lock.is_some()).open(self.path.join(name))?))
+        self.file(no_follow().write(self.lock.is_some()), name)
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -181,15 +191,20 @@ impl Disk for Folder {
     }
 }
 
-impl DiskFile for File {
+struct FolderFile {
+    file: File,
+    is_durable: bool,
+}
+
+impl DiskFile for FolderFile {
     fn length(&self) -> io::Result<u64> {
-        Ok(self.metadata()?.len())
+        Ok(self.file.metadata()?.len())
     }
 
     fn read(&self, at: u64, into: &mut [u8]) -> io::Result<usize> {
         let mut done = 0;
         while done < into.len() {
-            match self.read_at(&mut into[done..], at + done as u64) {
+            match self.file.read_at(&mut into[done..], at + done as u64) {
                 Ok(0) => break,
                 Ok(count) => done += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -202,11 +217,11 @@ impl DiskFile for File {
     fn write(&mut self, at: u64, bytes: &[u8]) -> io::Result<()> {
         let mut offset = at;
         for piece in bytes.chunks(STEP) {
-            self.write_all_at(piece, offset)?;
-            if piece.len() == STEP {
+            self.file.write_all_at(piece, offset)?;
+            if self.is_durable && piece.len() == STEP {
                 // Lets the disk start on this piece while the rest is copied, which shortens the fsync. An error does
                 // no harm.
-                fadvise(&*self, offset, NonZero::new(STEP as u64), Advice::DontNeed).unwrap_or_default();
+                fadvise(&self.file, offset, NonZero::new(STEP as u64), Advice::DontNeed).unwrap_or_default();
             }
             offset += piece.len() as u64;
         }
@@ -214,10 +229,10 @@ impl DiskFile for File {
     }
 
     fn cut(&mut self, length: u64) -> io::Result<()> {
-        self.set_len(length)
+        self.file.set_len(length)
     }
 
     fn sync(&mut self) -> io::Result<()> {
-        self.sync_data()
+        if self.is_durable { self.file.sync_data() } else { Ok(()) }
     }
 }

@@ -26,6 +26,9 @@ impl PastRun<'_> {
     /// # Errors
     /// Config, with the reason.
     pub(in crate::ops) async fn admit(&self, route: &Route, covers: &HistoryRange, begins: bool) -> Result<()> {
+        if let Some(database) = &route.sink.database {
+            database.create().await?;
+        }
         let mut facts = Vec::from_iter(is_source(route, covers).await?.then_some(Fact::JournalSource));
         let permissions = Permissions { force: self.force, ..Permissions::default() };
         if begins && facts.is_empty() && !permissions.overrides(&Fact::ForeignAuthorities) {

@@ -115,6 +115,11 @@ impl<'c> PastRun<'c> {
     /// Config, if a different request is unfinished, or if it used other filters.
     pub(super) async fn unfinished(&self, request: &str) -> Result<Option<HistoryRange>> {
         let side = self.config.open_sink(self.configured)?;
+        if let Some(database) = &side.database
+            && !database.exists().await?
+        {
+            return Ok(None);
+        }
         let sink = &side.sink;
         let Some(record) = sink.inspect(&self.id).await? else { return Ok(None) };
         let (verb, attempt, filter) = (self.verb, self.attempt(), self.filter());

@@ -381,3 +381,14 @@ pub fn round_trip(uri: &str, variables: Vec<String>) {
     case.start().kill();
     case.source.assert_in(&case.restored(&[]));
 }
+
+#[test]
+fn a_restore_creates_its_database_once_it_has_something_to_write() {
+    let (case, server) = (Case::new("new-database", "sqlite", None, ""), pg::primary());
+    case.start().kill();
+    let sink = PgDb { server, name: "made_by_restore".into() };
+    assert_says(&case.read("restore", &["--to", &sink.url(), "--at", "1h"]), 2, &["out of range"]);
+    assert!(server.try_psql(&sink.name, "select").is_err());
+    assert_says(&case.read("restore", &["--to", &sink.url()]), 0, &[]);
+    case.source.assert_in(&Side::Pg(sink.into()));
+}

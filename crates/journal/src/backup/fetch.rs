@@ -241,7 +241,7 @@ fn begin(last: &Entry, id: u64, now: Micros) -> Result<(Download, Writer)> {
     let (folder, mut key) = (TempDir::with_prefix("driftless-").map_err(failed)?, [0; KEY]);
     aws_lc_rs::rand::fill(&mut key).map_err(|_| Error::transient("cannot get random bytes"))?;
     let (disk, keys): (Arc<dyn Disk>, _) =
-        (Arc::new(Folder::own(&folder.path().join("journal"))?), Keys::new(Key::new(&key)));
+        (Arc::new(Folder::temporary(&folder.path().join("journal"))?), Keys::new(Key::new(&key)));
     // To compress the rows again would make a restore a quarter slower.
     let (writer, _) = Writer::open(
         Arc::clone(&disk),
