@@ -41,8 +41,9 @@ impl<'a> Pages<'a> {
     }
 }
 
-/// LIMIT: size of a page in bytes.
-const PAGE_BYTES: usize = 256 << 10;
+/// LIMIT: bytes of the first page, which often is the only one that is needed, and of the others, which each cost a
+/// round trip.
+const PAGE_BYTES: (usize, usize) = (256 << 10, 2 << 20);
 
 /// Calls `is_match` with each row of a store, until it returns true. Returns whether any row matched.
 ///
@@ -50,8 +51,9 @@ const PAGE_BYTES: usize = 256 << 10;
 /// When the store cannot be read, and the errors of `is_match`.
 pub async fn any_row(store: &dyn Store, mut is_match: impl FnMut(Row<'_>) -> Result<bool> + Send) -> Result<bool> {
     for range in store.ranges(1).await? {
-        let mut pages = Pages::new(store, &range, PAGE_BYTES);
+        let mut pages = Pages::new(store, &range, PAGE_BYTES.0);
         while let Some(page) = pages.next().await? {
+            pages.fill = PAGE_BYTES.1;
             for row in page.rows() {
                 if is_match(row)? {
                     return Ok(true);

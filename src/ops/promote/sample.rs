@@ -20,7 +20,7 @@ use crate::ops::route::Route;
 /// LIMIT: rows in a sample. Each takes about 40 bytes.
 const ROWS: usize = 200_000;
 /// LIMIT: bytes of a page, and tables that are read at once.
-const PAGE_BYTES: usize = 256 << 10;
+const PAGE_BYTES: usize = 1 << 20;
 const AT_ONCE: usize = 4;
 
 /// What has happened at a source while it was watched.

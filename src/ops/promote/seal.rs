@@ -45,17 +45,18 @@ pub(super) async fn seal(
             owned.push((route, ownership));
         }
         // Another `promote` may have finished since the preview. Only its receipt saw the pipeline's records.
+        let mut fenced = vec![None; owned.len()];
         match promotion::read(&owned[0].0).await? {
             Some(promotion) => *receipt = receipt.promoted_earlier(&promotion),
-            None => fence_and_check(&owned, has_run, receipt).await?,
+            None => fenced = fence_and_check(&owned, has_run, receipt).await?,
         }
         failpoint::reach("promote-fenced");
-        all.push((owned, receipt));
+        all.push((owned, receipt, fenced));
     }
     let with: Vec<String> = config.pipelines.iter().map(|pipeline| pipeline.name.clone()).collect();
     // The stores of the audit events belong to the same cluster.
-    let cluster = all.iter().find_map(|(_, receipt)| receipt.contents.id);
-    for (owned, receipt) in &mut all {
+    let cluster = all.iter().find_map(|(_, receipt, _)| receipt.contents.id);
+    for (owned, receipt, _) in &mut all {
         if std::mem::replace(&mut receipt.promoted, true) {
             continue;
         }
@@ -67,11 +68,11 @@ pub(super) async fn seal(
         receipt.warnings.extend(warning);
         failpoint::reach("promote-marked");
     }
-    for (owned, receipt) in all {
-        for (route, ownership) in &owned {
+    for (owned, receipt, fenced) in all {
+        for ((route, ownership), record) in owned.iter().zip(fenced) {
             // Remove the record last: as long as it exists, the next `promote` repeats these steps.
             receipt.warnings.extend(drop_slot(config, route, !receipt.source_used).await);
-            release(route, ownership.owner()).await?;
+            release_fenced(route, ownership.owner(), record).await?;
         }
         done(receipt)?;
     }
@@ -79,17 +80,23 @@ pub(super) async fn seal(
 }
 
 /// Fences every writer. Then reads the replica again, because its last change may have come after the preview.
-async fn fence_and_check(owned: &[(Route, Ownership)], has_run: bool, receipt: &mut Receipt) -> Result<()> {
+/// Returns the record of each pipeline.
+async fn fence_and_check(
+    owned: &[(Route, Ownership)],
+    has_run: bool,
+    receipt: &mut Receipt,
+) -> Result<Vec<Option<PipelineRecord>>> {
     let (name, route) = (&receipt.pipeline, &owned[0].0);
-    for record in try_join_all(owned.iter().map(|(route, ownership)| fence(route, ownership.owner()))).await? {
-        if record.is_some_and(|record| !status::is_copied_once(&record) && !was_consistent(&record.frontier())) {
+    let records = try_join_all(owned.iter().map(|(route, ownership)| fence(route, ownership.owner()))).await?;
+    for record in records.iter().flatten() {
+        if !status::is_copied_once(record) && !was_consistent(&record.frontier()) {
             // The source came back in the meantime, and a resync has begun.
             return Err(Error::transient(format!(
                 "{name}: a resync is correcting the replica; wait until it is complete"
             )));
         }
     }
-    let Some(guard) = route.guard().filter(|_| route.is_cluster()) else { return Ok(()) };
+    let Some(guard) = route.guard().filter(|_| route.is_cluster()) else { return Ok(records) };
     receipt.contents = if has_run {
         contents(route).await?
     } else {
@@ -103,13 +110,20 @@ async fn fence_and_check(owned: &[(Route, Ownership)], has_run: bool, receipt: &
         )));
     }
     receipt.heartbeats = guard.sink_servers().await?;
-    Ok(())
+    Ok(records)
 }
 
 /// Removes the pipeline's records from the destination. Retries if another process claims the pipeline at the same
 /// time. If the destination was promoted, the other process finds the promotion record and writes no data.
 pub(crate) async fn release(route: &Route, owner: &Owner) -> Result<()> {
-    while let Some(record) = fence(route, owner).await? {
+    release_fenced(route, owner, None).await
+}
+
+/// The same, without another claim if the caller has just `fenced` the pipeline.
+async fn release_fenced(route: &Route, owner: &Owner, mut fenced: Option<PipelineRecord>) -> Result<()> {
+    loop {
+        let record = if fenced.is_some() { fenced.take() } else { fence(route, owner).await? };
+        let Some(record) = record else { break };
         failpoint::reach("promote-releasing");
         match route.sink.sink.forget(&route.id, &record).await {
             Err(error) if error.fault() == Fault::Fenced => {}

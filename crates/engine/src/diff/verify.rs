@@ -40,7 +40,7 @@ const CHECKS_MAX: u32 = 10;
 const SEQUENCE_PAUSE: Duration = Duration::from_secs(1);
 
 /// LIMIT: bytes of a page. Each scan has two pages in memory: one is compared while the next is read.
-const PAGE_BYTES: usize = 512 << 10;
+const PAGE_BYTES: usize = 1 << 20;
 
 /// LIMIT: a cluster's keys are split into this many parts, which are compared in parallel. That shortens a failover.
 const PARTS: usize = 4;

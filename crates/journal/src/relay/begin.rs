@@ -100,6 +100,7 @@ impl Relay {
     async fn follow_snapshot_position(&self, again: bool) -> Result<(Checkpoint, Box<dyn Tail>)> {
         let snapshot_position = self.source_snapshot_position(again).await?;
         let tail = self.follow(&snapshot_position).await?;
+        *self.fresh_position.lock() = Some(snapshot_position.clone());
         Ok((snapshot_position, tail))
     }
 

@@ -108,6 +108,8 @@ pub struct Relay {
     /// temporary file.
     cursor_lock: Arc<parking_lot::Mutex<()>>,
     valid_starts: ValidStarts,
+    /// The snapshot position at which a capture has just begun.
+    fresh_position: parking_lot::Mutex<Option<Checkpoint>>,
     /// The error, if the journal's disk has failed. Then no capture starts any more.
     broken: OnceLock<(Fault, String)>,
 }
@@ -152,6 +154,7 @@ impl Relay {
             hub: Default::default(),
             cursor_lock: Arc::default(),
             valid_starts: ValidStarts::default(),
+            fresh_position: Default::default(),
             broken: OnceLock::new(),
         })
     }
@@ -366,10 +369,14 @@ impl Relay {
     /// copy. The pin is a transaction boundary in the journal. It is not the source's head, because the journal may
     /// lack that position.
     async fn snapshot_position(self: &Arc<Self>, name: &str, again: bool) -> Result<Checkpoint> {
+        self.fresh_position.lock().take();
         let hub = self.ensure(Requester::Pin { again }).await?;
         let start = hub.transaction_boundary().await?;
-        // Pin the source only now: that ensures that the source's store shows everything up to `start`.
-        self.source_snapshot_position(again).await?;
+        // The source's store shows everything up to `start` only after a snapshot position that is not older.
+        let fresh = self.fresh_position.lock().take();
+        if again || fresh.as_ref() != Some(&start) {
+            self.source_snapshot_position(again).await?;
+        }
         self.valid_starts.allow(name, &start);
         // If this capture has ended, the journal may have another gap, so `start` may be invalid.
         hub.ended().map_or(Ok(start), Err)
