@@ -25,6 +25,7 @@ mod equal;
 mod etcd;
 mod examples;
 mod failback;
+mod far;
 mod filter;
 mod gone;
 mod history;

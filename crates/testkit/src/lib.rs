@@ -24,6 +24,7 @@ pub mod etcddb;
 pub mod gone;
 #[cfg(feature = "kafka")]
 pub mod kafka;
+pub mod link;
 pub mod log;
 pub mod memory;
 pub mod paths;

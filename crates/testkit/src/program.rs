@@ -243,7 +243,7 @@ impl Site {
     }
 
     /// The status that the running program reports, if the site has only one pipeline.
-    fn ask_control_socket(&self) -> Option<Value> {
+    pub fn ask_control_socket(&self) -> Option<Value> {
         let pipelines: Vec<_> = std::fs::read_dir(self.folder().join("state")).ok()?.flatten().collect();
         let [pipeline] = &pipelines[..] else { return None };
         let mut socket = UnixStream::connect(pipeline.path().join("control.sock")).ok()?;

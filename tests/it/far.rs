@@ -1,0 +1,290 @@
+//! What each command costs if one side is far away, with TLS and passwords.
+//!
+//! The gate holds a budget of connections and round trips. `make bench-far` measures seconds, beside the peers.
+//! `DRIFTLESS_BENCH_ROWS` (default 20 000) and `DRIFTLESS_BENCH_DELAYS` (milliseconds, default `0,20,100,200`) change
+//! its size, and `DRIFTLESS_BENCH_ONLY` selects a backend.
+
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use driftless_core::timing::Timing;
+use driftless_testkit::etcd::{self, Certificates, Etcd, Release, Setup};
+use driftless_testkit::link::{Link, Spent};
+use driftless_testkit::program::{Site, has_passed};
+use driftless_testkit::teleport::{Item, PG_SCHEMA, PgDb, uuid};
+use driftless_testkit::until::within;
+use driftless_testkit::{boto, pg, pg_tls, port, scale, timing};
+use etcd_client::{Client, ConnectOptions, GetOptions, Txn, TxnOp};
+use serde_json::json;
+
+use crate::promote::cluster_items;
+use crate::prove::sides::Side;
+
+const PATIENCE: Duration = Duration::from_secs(900);
+const STEPS: [&str; 5] = ["check", "initial snapshot", "backlog", "verify", "planned promote"];
+
+/// A backend behind a link. The test's own clients go around the link.
+struct Remote {
+    side: Side,
+    link: Link,
+    /// For etcd: its certificates, and a client for writes in bulk.
+    etcd: Option<(Certificates, tokio::runtime::Runtime, Client)>,
+}
+
+impl Remote {
+    /// Creates a backend with `items`, or one that driftless has yet to set up.
+    fn new(kind: &str, items: Option<&[Item]>) -> Self {
+        match kind {
+            "postgresql" => {
+                let server = &pg_tls::secure().pg;
+                Self { side: Side::pg(server, "far", items), link: Link::to(server.port), etcd: None }
+            }
+            "dynamodb" => {
+                let server = boto::simulated(&json!({}));
+                Self { side: Side::dynamo(server, "far", items), link: Link::to(server.service.port), etcd: None }
+            }
+            _ => Self::etcd(items.unwrap_or_default()),
+        }
+    }
+
+    fn etcd(items: &[Item]) -> Self {
+        let (certificates, plain) = (Certificates::generate(), format!("http://127.0.0.1:{}", port::free()));
+        let options = &["--bcrypt-cost=4", "--auth-token-ttl=3600"];
+        let setup = Setup { certificates: Some(&certificates), mutual: true, options, ..Setup::default() };
+        let server = Box::leak(Box::new(Etcd::start("far", Release::usual(), &setup)));
+        server.replace(&server.url(), &format!("{},{plain}", server.url()));
+        server.restart();
+        server.ask_for_users("unused", "/", false);
+        std::fs::write(certificates.file("password"), etcd::PASSWORD).unwrap();
+        let (runtime, login) = (tokio::runtime::Runtime::new().unwrap(), ConnectOptions::new());
+        let client = runtime.block_on(Client::connect([plain], Some(login.with_user("root", etcd::PASSWORD)))).unwrap();
+        let (link, side) = (Link::to(server.port), Side::etcd_with(server, "far", items));
+        Self { side, link, etcd: Some((certificates, runtime, client)) }
+    }
+
+    fn conn_string(&self, db: &PgDb) -> String {
+        let (port, name, certs) = (self.link.port, &db.name, pg_tls::secure().certs.display());
+        let login = format!("user=postgres password={} sslmode=verify-full sslrootcert={certs}/ca.crt", pg::PASSWORD);
+        format!("host=localhost hostaddr=127.0.0.1 port={port} dbname={name} {login}")
+    }
+
+    fn yaml(&self) -> serde_json::Value {
+        let address = format!("127.0.0.1:{}", self.link.port);
+        match (&self.side, &self.etcd) {
+            (Side::Pg(db), _) => json!({"type": "postgresql", "conn_string": self.conn_string(db)}),
+            (Side::Etcd(db, _), Some((files, ..))) => json!({
+                "type": "etcd", "peers": [format!("https://{address}")], "prefix": db.prefix,
+                "tls_ca_file": files.file("ca.crt"), "tls_cert_file": files.file("root.crt"),
+                "tls_key_file": files.file("root.key"), "username": "root", "password_file": files.file("password"),
+            }),
+            (Side::Dynamo(db, _), _) => json!({
+                "type": "dynamodb", "table_name": db.table, "region": "us-east-1", "endpoint": format!("http://{address}"),
+                "access_key": "test", "secret_key": "test",
+            }),
+            _ => unreachable!(),
+        }
+    }
+
+    /// Adds `count` items of 500 bytes with random keys, in transactions of ten.
+    fn add(&self, prefix: &str, count: u64) {
+        let key = |n: u64| format!("{prefix}{:016x}", n.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        match (&self.side, &self.etcd) {
+            (Side::Pg(db), _) => drop(db.run(&format!(
+                "do $$ begin for n in 1..{count}/10 loop insert into kv select ('{prefix}' || gen_random_uuid())::bytea, \
+                 repeat('x', 500)::bytea, null, gen_random_uuid() from generate_series(1, 10); commit; end loop; end $$"
+            ))),
+            (Side::Etcd(db, _), Some((_, runtime, client))) => {
+                let put = |n| TxnOp::put(db.stored(&key(n)), BASE64_STANDARD.encode([b'x'; 500]), None);
+                for first in (0..count).step_by(10) {
+                    let puts: Vec<_> = (first..first + 10).map(put).collect();
+                    runtime.block_on(client.kv_client().txn(Txn::new().and_then(puts))).unwrap();
+                }
+            }
+            (Side::Dynamo(db, _), _) => {
+                let item = |n| Item { key: key(n), value: Some(vec![b'x'; 500]), expires: None, revision: uuid(n) };
+                db.fill(&(0..count).map(item).collect::<Vec<_>>());
+            }
+            _ => unreachable!(),
+        }
+    }
+}
+
+/// The seconds and the counts of one step.
+type Cost = (f64, Spent);
+
+fn measure(link: &Link, work: impl FnOnce()) -> Cost {
+    let begun = Instant::now();
+    let spent = link.count(work);
+    (begun.elapsed().as_secs_f64(), spent)
+}
+
+fn source(kind: &str, rows: u64) -> Remote {
+    let source = Remote::new(kind, Some(&cluster_items()));
+    source.add("/apps/", rows);
+    source
+}
+
+/// Goes through [`STEPS`] with the side `far` behind a `round_trip`. Each step includes the program's start.
+fn story(kind: &str, far: &str, round_trip: Duration, rows: u64) -> [Cost; 5] {
+    let (source, sink) = (source(kind, rows), Remote::new(kind, None));
+    let site = Site::new("far", &format!("name: far-{far}\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml()));
+    // With the short periods of other tests, polls would be most of the round trips.
+    let mut usual = Timing { limits: timing::timing().limits, ..Timing::default() };
+    usual.periods.first_verify = PATIENCE;
+    site.timing(&usual.fields().map(|(name, time)| format!("{name}={}ms", time.as_millis())).join(","));
+    let link = if far == "src" { &source.link } else { &sink.link };
+    link.set(round_trip);
+    let command = |verb| measure(link, || drop(site.done(verb, &[])));
+    let catch_up = || {
+        let mut running = None;
+        let cost = measure(link, || {
+            running = Some(site.start("run", &[]));
+            let has_all = || site.ask_control_socket().is_some_and(|status| has_passed(&status, 1));
+            site.wait("the replica has caught up", PATIENCE, has_all);
+        });
+        assert!(running.unwrap().stop(PATIENCE).success(), "{}", site.log());
+        source.side.assert_in(&sink.side);
+        cost
+    };
+    let (check, snapshot) = (command("check"), catch_up());
+    source.add("/nodes/", rows);
+    let costs = [check, snapshot, catch_up(), command("verify"), command("promote")];
+    if let Side::Pg(db) = &source.side {
+        db.run("select pg_drop_replication_slot(slot_name) from pg_replication_slots");
+    }
+    costs
+}
+
+/// Fails if a step needs more than its `[connections, round trips]`, with a far source and with a far destination.
+/// The budgets leave two fifths of room, because a busy machine adds polls, and pulls requests apart.
+fn assert_within(kind: &str, budgets: [[[u64; 2]; 5]; 2]) {
+    for (far, budget) in ["src", "dst"].into_iter().zip(budgets) {
+        let spent =
+            story(kind, far, Duration::from_millis(20), 100).map(|(_, spent)| [spent.connections, spent.round_trips]);
+        let is_within = spent.as_flattened().iter().zip(budget.as_flattened()).all(|(spent, most)| spent <= most);
+        println!("{kind} with a far {far}: {spent:?}");
+        assert!(is_within, "{STEPS:?} may take {budget:?}");
+    }
+}
+
+#[test]
+fn postgresql_keeps_its_budget_of_round_trips() {
+    assert_within(
+        "postgresql",
+        [[[5, 65], [11, 145], [7, 60], [3, 30], [8, 155]], [[6, 100], [7, 90], [7, 85], [3, 30], [17, 230]]],
+    );
+}
+
+#[test]
+fn etcd_keeps_its_budget_of_round_trips() {
+    assert_within(
+        "etcd",
+        [[[4, 30], [3, 40], [3, 30], [3, 15], [6, 75]], [[4, 35], [3, 40], [3, 35], [3, 15], [3, 90]]],
+    );
+}
+
+fn postgresql_peers(source: &Remote, db: &Arc<PgDb>, rows: u64) -> Vec<(&'static str, usize, Cost)> {
+    // By default, the server starts one worker every five seconds, which says nothing about its speed.
+    let server = pg::own("subscriber", &["wal_retrieve_retry_interval=50ms"]);
+    let (native, dumped, from) = (PgDb::empty(server, "native"), PgDb::empty(server, "dump"), source.conn_string(db));
+    let dump = measure(&source.link, || {
+        let mut dump = Command::new(server.bin.join("pg_dump")).arg(&from).stdout(Stdio::piped()).spawn().unwrap();
+        assert!(dumped.psql().stdin(dump.stdout.take().unwrap()).output().unwrap().status.success());
+        assert!(dump.wait().unwrap().success());
+    });
+    db.run("create publication peers for table kv");
+    native.run(PG_SCHEMA);
+    let until = |start: &str, done: &str| {
+        measure(&source.link, || {
+            native.run(start);
+            native.run(&format!("do $$ begin while not exists ({done}) loop perform pg_sleep(0.01); end loop; end $$"));
+        })
+    };
+    let snapshot = until(
+        &format!("create subscription s connection '{from} sslcert=none sslcrl=none' publication peers"),
+        "select from kv",
+    );
+    until("select", "select from pg_subscription_rel where srsubstate = 'r'");
+    native.run("alter subscription s disable");
+    assert!(within(PATIENCE, || db.run("select 1 from pg_replication_slots where active").is_empty()));
+    source.add("/nodes/", rows);
+    source.side.set("/last", "1");
+    let backlog = until("alter subscription s enable", "select from kv where key = '/last'");
+    native.run("drop subscription s");
+    server.stop();
+    vec![("pg_dump | psql", 1, dump), ("native replication", 1, snapshot), ("native replication", 2, backlog)]
+}
+
+/// Measures `etcdctl make-mirror`, which runs beside the destination. It has no position, and so no backlog.
+fn make_mirror(source: &Remote, prefix: &str, rows: u64) -> Cost {
+    let (sink, (files, runtime, _)) =
+        (Etcd::start("mirror", Release::usual(), &Setup::default()), source.etcd.as_ref().unwrap());
+    let mut client = runtime.block_on(Client::connect([sink.url()], None)).unwrap();
+    let mut command = Command::new("etcdctl");
+    command.args([
+        "--endpoints",
+        &format!("https://127.0.0.1:{}", source.link.port),
+        "--cacert",
+        &files.file("ca.crt"),
+    ]);
+    command.args(["--cert", &files.file("root.crt"), "--key", &files.file("root.key"), "--dial-timeout=60s"]);
+    command.args(["--user", &format!("root:{}", etcd::PASSWORD), "make-mirror", "--prefix", prefix, &sink.url()]);
+    measure(&source.link, || {
+        let mut mirror = command.stdout(Stdio::null()).spawn().unwrap();
+        let all = GetOptions::new().with_prefix().with_count_only();
+        let mut count = || runtime.block_on(client.get(prefix, Some(all.clone()))).unwrap().count();
+        let has_all = within(PATIENCE, || count().cast_unsigned() > rows);
+        mirror.kill().and_then(|()| mirror.wait()).unwrap();
+        assert!(has_all);
+    })
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn seconds_beside_the_peers() {
+    let setting = |name: &str, usual: &str| std::env::var(format!("DRIFTLESS_BENCH_{name}")).unwrap_or(usual.into());
+    let rows: u64 = setting("ROWS", scale::pick("100", "20000")).parse().unwrap();
+    for kind in ["postgresql", "etcd", "dynamodb"].into_iter().filter(|kind| kind.contains(&setting("ONLY", ""))) {
+        for millis in setting("DELAYS", scale::pick("0", "0,20,100,200")).split(',') {
+            let round_trip = Duration::from_millis(millis.parse().unwrap());
+            let print = |what: &str, (seconds, Spent { connections, round_trips }): Cost, more: &str| {
+                let counts = format!("{connections} connections, {round_trips} round trips");
+                println!("PROVE 12.1 {kind}, {rows} items, {millis} ms, {what}: {seconds:.1} s, {counts}{more}");
+            };
+            let side = |far| {
+                let costs = story(kind, far, round_trip, rows);
+                STEPS.iter().zip(costs).for_each(|(step, cost)| print(&format!("far {far}, {step}"), cost, ""));
+                costs
+            };
+            // The servers of a thread end with it.
+            let ours = on_own_thread(|| side("src"));
+            if !round_trip.is_zero() {
+                on_own_thread(|| side("dst"));
+            }
+            for (peer, step, cost) in on_own_thread(|| peers(kind, round_trip, rows)) {
+                let ratio = format!("; driftless takes {:.2} x as long", ours[step].0 / cost.0);
+                print(&format!("far src, {} by {peer}", STEPS[step]), cost, &ratio);
+            }
+        }
+    }
+}
+
+/// Returns each peer's name, the index of its step, and its cost.
+fn peers(kind: &str, round_trip: Duration, rows: u64) -> Vec<(&'static str, usize, Cost)> {
+    if kind == "dynamodb" {
+        return Vec::new();
+    }
+    let source = source(kind, rows);
+    source.link.set(round_trip);
+    match &source.side {
+        Side::Pg(db) => postgresql_peers(&source, db, rows),
+        Side::Etcd(db, _) => vec![("make-mirror", 1, make_mirror(&source, &db.prefix, rows))],
+        _ => unreachable!(),
+    }
+}
+
+fn on_own_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    std::thread::scope(|scope| scope.spawn(work).join().unwrap())
+}
