@@ -625,7 +625,10 @@ fn a_replaced_member_is_followed_at_its_old_address() {
 #[ignore = "make test-long"]
 fn keys_that_ended_while_no_replicator_ran_never_appear() {
     let server = etcd::own("ended", Release::usual(), &[]);
-    let case = Case::new("ended", EtcdDb::create(server, "ended", &items(20)));
+    let source = EtcdDb::create(server, "ended", &items(20));
+    let src = source.yaml();
+    // `churn` can delete a quarter of all keys at once.
+    let case = Case::with("ended", source, &src, "brake: { enabled: false }\n");
     let program = case.site.start("run", &[]);
     case.consistent();
     assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
