@@ -1,5 +1,7 @@
 //! Reads a range of a store page by page, without changing anything. No checkpoint records the progress.
 
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+
 use crate::error::Result;
 use crate::model::{Batch, PartitionId, Position, Row, Steps};
 use crate::store::{Range, Store};
@@ -39,6 +41,10 @@ impl<'a> Pages<'a> {
         self.after = page.upto().clone();
         Ok(Some(page))
     }
+
+    fn into_stream(self) -> stream::BoxStream<'a, Result<Batch>> {
+        stream::try_unfold(self, |mut pages| async move { Ok(pages.next().await?.map(|page| (page, pages))) }).boxed()
+    }
 }
 
 /// LIMIT: bytes of the first page, which often is the only one that is needed, and of the others, which each cost a
@@ -64,15 +70,25 @@ pub async fn any_row(store: &dyn Store, mut is_match: impl FnMut(Row<'_>) -> Res
     Ok(false)
 }
 
-/// Calls `visit` with each row of a store.
+/// Calls `visit` with each row of a store, in any order. Reads a large store in several ranges at once.
 ///
 /// # Errors
 /// When the store cannot be read.
 pub async fn each_row(store: &dyn Store, mut visit: impl FnMut(Row<'_>) + Send) -> Result<()> {
-    any_row(store, |row| {
-        visit(row);
-        Ok(false)
-    })
-    .await
-    .map(drop)
+    /// LIMIT: ranges that are read at once. Each has a page in memory.
+    const AT_ONCE: usize = 4;
+    if let [whole] = &store.ranges(1).await?[..]
+        && let Some(page) = Pages::new(store, whole, PAGE_BYTES.0).next().await?
+        && *page.upto() == Position::End
+    {
+        page.rows().for_each(visit);
+        return Ok(());
+    }
+    let ranges = store.ranges(AT_ONCE).await?;
+    let all: Vec<_> = ranges.iter().map(|range| Pages::new(store, range, PAGE_BYTES.1).into_stream()).collect();
+    let mut pages = stream::iter(all).flatten_unordered(AT_ONCE);
+    while let Some(page) = pages.try_next().await? {
+        page.rows().for_each(&mut visit);
+    }
+    Ok(())
 }

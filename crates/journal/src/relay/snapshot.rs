@@ -32,6 +32,8 @@ use crate::{Disk, Fetched, Keys, Reader, snapshots};
 /// LIMIT: the size of a page in bytes. A large page would delay the changes that share its fsync, so a page is just
 /// large enough for efficient reading.
 const PAGE_BYTES: usize = 256 << 10;
+/// LIMIT: if a page takes this long, the source is far away, and the next page has this many bytes.
+const FAR: (Duration, usize) = (Duration::from_millis(20), 2 << 20);
 /// LIMIT: shortest and longest pause after a snapshot that failed.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
 /// LIMIT: attempts in a row to take a snapshot. If changes at the source invalidate all of them, the snapshotter backs
@@ -237,14 +239,16 @@ impl Snapshotter {
     }
 
     async fn pages(&self, store: &dyn Store, snapshot: u64, taken: &mut Taken) -> Result<()> {
-        let pool = Pool::new(1, PAGE_BYTES);
+        let (pool, mut fill) = (Pool::new(1, PAGE_BYTES), PAGE_BYTES);
         for range in store.ranges(1).await? {
             let partition = PartitionId::new(format!("!snapshot/{snapshot}/{}", range.name));
             let mut after = Position::Start;
             while after != Position::End {
                 let mut batch = pool.take().await;
                 batch.begin(&partition, after.clone(), Steps::Key);
-                let mut batch = store.scan(&range, &after, batch, PAGE_BYTES).await?;
+                let asked = Instant::now();
+                let mut batch = store.scan(&range, &after, batch, fill).await?;
+                fill = if asked.elapsed() >= FAR.0 { FAR.1 } else { PAGE_BYTES };
                 // Name a table even if it has no rows, so that a restore creates it.
                 batch.table(&range.table);
                 after = batch.upto().clone();

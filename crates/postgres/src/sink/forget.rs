@@ -29,7 +29,6 @@ pub async fn forget(destination: &Destination, pipeline: &PipelineId, seen: &Pip
         return Ok(());
     }
     let broken = |error| translate(&error, format!("forget pipeline {pipeline}"));
-    client.batch_execute(claim::BEGIN).await.map_err(broken)?;
     let removed = remove(client, pipeline, seen).await;
     let end = if removed.is_ok() { "commit" } else { "rollback" };
     client.batch_execute(end).await.map_err(broken)?;
@@ -41,13 +40,17 @@ async fn remove(client: &Client, pipeline: &PipelineId, seen: &PipelineRecord) -
     let broken = |error| translate(&error, format!("forget pipeline {pipeline}"));
     // Take the locks in the same order as a claim, to avoid a deadlock: first the pipeline's lock, then the lock for
     // creating records.
-    client.run_all(&[(claim::LOCK, &[&pipeline.as_str()]), (claim::LOCK, &[&""])]).await.map_err(broken)?;
-    if let Some(record) = ledger::read(client, pipeline).await? {
+    let lock = async { client.run_all(&[(claim::LOCK, &[&pipeline.as_str()]), (claim::LOCK, &[&""])]).await };
+    let (begun, locked, known) = tokio::join!(client.batch_execute(claim::BEGIN), lock, ledger::read(client, pipeline));
+    if let Some(record) = begun.and(locked).map_err(broken).and(known)? {
         refuse_if_claimed(pipeline, seen, &record)?;
     }
-    ledger::delete_lanes(client, pipeline.as_str()).await.map_err(broken)?;
-    client.rows("delete from driftless.pipeline where name = $1", &[&pipeline.as_str()]).await.map_err(broken)?;
-    if client.value::<bool>(MAY_DROP_SCHEMA, &[]).await.map_err(broken)? {
+    let (lanes, manifest, is_last) = tokio::join!(
+        ledger::delete_lanes(client, pipeline.as_str()),
+        async { client.rows("delete from driftless.pipeline where name = $1", &[&pipeline.as_str()]).await },
+        client.value::<bool>(MAY_DROP_SCHEMA, &[])
+    );
+    if lanes.and(manifest).and(is_last).map_err(broken)? {
         client.batch_execute("drop schema driftless cascade").await.map_err(broken)?;
     }
     Ok(())
