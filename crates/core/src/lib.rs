@@ -8,7 +8,7 @@
 //! | [`source`], [`sink`], [`store`], [`convert`], [`transform`], [`guard`], [`pool`] | the contracts between the engine and a backend |
 //! | [`endpoint`], [`yaml`] | how a backend reads its settings, and opens a source or a destination |
 //! | [`ledger`], [`control`] | who owns a pipeline, which commit comes next, and which side is live: the rules of all sinks |
-//! | [`conditional`], [`tail`], [`pages`], [`backoff`], [`key`], [`tls`] | parts that several crates would otherwise repeat |
+//! | [`conditional`], [`tail`], [`pages`], [`passes`], [`backoff`], [`key`], [`tls`] | parts that several crates would otherwise repeat |
 //! | [`telemetry`], [`failpoint`] | logs and metrics; places at which a test can stop the program |
 #![warn(unreachable_pub)]
 
@@ -25,6 +25,7 @@ pub mod key;
 pub mod ledger;
 pub mod model;
 pub mod pages;
+pub mod passes;
 pub mod pool;
 pub mod sink;
 pub mod source;

@@ -5,6 +5,9 @@
 //! The *head* is the checkpoint after the newest change, and the *tail* is the stream of changes.
 
 use std::pin::Pin;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
 
 use crate::error::Result;
 use crate::model::{Batch, Checkpoint};
@@ -69,6 +72,70 @@ pub trait Source: Send + Sync {
     /// once a second, so it must not ask a server.
     fn is_near_limit(&self) -> bool {
         false
+    }
+
+    /// Returns how a source that is polled gets its changes now; `None` if they arrive as they happen. Called once a
+    /// second, so it must not ask a server.
+    fn feed(&self) -> Option<Feed> {
+        None
+    }
+}
+
+/// How a source that is polled gets its changes, with the RPO and the cost of that.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Feed {
+    /// What the source does.
+    pub way: Way,
+    /// What its last head rests on, and so the lag.
+    pub evidence: Evidence,
+    /// How long a change may stay unseen while all is well.
+    pub delay_seconds: f64,
+    /// An estimate of what the reads cost, in US dollars; `None` if they are free.
+    pub dollars_a_month: Option<f64>,
+}
+
+/// The ways to find changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Way {
+    /// Read the change stream.
+    Stream,
+    /// The same, but other readers go first for some seconds.
+    Paused,
+    /// Compare the whole store in passes, which miss the states in between.
+    Compare,
+}
+
+/// How a source knows that it has read everything, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Evidence {
+    /// It has seen a later change, or the whole store.
+    Observed,
+    /// It has kept up with a stream that is quiet now.
+    Estimated,
+    /// It is in a quiet stretch of a stream, and changes may wait behind that.
+    Unconfirmed,
+}
+
+impl Feed {
+    /// Returns `delay_seconds`.
+    pub fn delay(self) -> Duration {
+        Duration::try_from_secs_f64(self.delay_seconds).unwrap_or_default()
+    }
+}
+
+/// Writes the predicate of a sentence about driftless.
+impl std::fmt::Display for Feed {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let way = match self.way {
+            Way::Stream => "reads the stream",
+            Way::Paused => "pauses, so that the other readers of the stream go first",
+            Way::Compare => "compares the source in passes",
+        };
+        write!(f, "{way} (RPO about {:.0} s", self.delay_seconds.max(1.0))?;
+        self.dollars_a_month.iter().try_for_each(|dollars| write!(f, ", about ${:.0} a month", dollars.max(1.0)))?;
+        f.write_str(")")
     }
 }
 

@@ -93,6 +93,11 @@ pub trait Store: Send + Sync {
     /// [`Store::frozen`] may continue its last query instead, which makes the first copy faster.
     fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch>;
 
+    /// Whether a row has the same position in every scan. If not, a resumed scan writes again what only some lanes have.
+    fn has_stable_positions(&self) -> bool {
+        true
+    }
+
     /// Fills `batch` with one put for each of `keys` that exists in `table`, in any order.
     fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch>;
 

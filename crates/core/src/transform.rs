@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::error::Result;
 use crate::model::{Batch, Checkpoint, Edit, Position, Slice, Table};
 use crate::pool::Pool;
-use crate::source::{Fut, Source, Tail};
+use crate::source::{Feed, Fut, Source, Tail};
 use crate::store::{Range, Stamp, Store};
 
 /// LIMIT: if a transform leaves out every row of a page, the scan reads at least this many bytes for the next page.
@@ -104,6 +104,10 @@ impl Source for Transformed<Arc<dyn Source>> {
         self.inner.problem()
     }
 
+    fn feed(&self) -> Option<Feed> {
+        self.inner.feed()
+    }
+
     fn is_near_limit(&self) -> bool {
         self.inner.is_near_limit()
     }
@@ -143,6 +147,10 @@ impl Store for Transformed<Arc<dyn Store>> {
 
     fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
         self.inner.range(name)
+    }
+
+    fn has_stable_positions(&self) -> bool {
+        self.inner.has_stable_positions()
     }
 
     fn visible(&self) -> Fut<'_, ()> {

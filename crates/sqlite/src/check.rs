@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use driftless_core::error::Result;
 use driftless_core::model::Finding;
+use driftless_core::passes::MAX_ITEMS;
 use rusqlite::ErrorCode;
 use rustix::fs::{Access, access};
 
@@ -16,7 +17,6 @@ use crate::fault::fault;
 use crate::open::locate;
 use crate::options::{Journal, Options, Role, Sync};
 use crate::reader::FileReader;
-use crate::source::differ::check_item_count;
 use crate::time;
 
 /// Selects the time at which the newest item was written. It reads only the rows with the highest rowids. These are the
@@ -70,8 +70,9 @@ fn check_source(options: &Options, found: &mut Vec<Finding>) -> Result<()> {
             let count = view.connection.query_row("select count(*) from kv", [], |row| row.get(0));
             count.map_err(|error| fault(ATTEMPT, error))
         })?;
-        if let Err(error) = check_item_count(usize::try_from(items).unwrap_or_default()) {
-            found.push(Finding::of_error(&error));
+        if usize::try_from(items).is_ok_and(|items| items > MAX_ITEMS) {
+            let what = format!("cannot follow a SQLite backend without events: it holds more than {MAX_ITEMS} items");
+            found.push(Finding::error(what, "remove `events_off` from Teleport's configuration"));
         }
     }
     if options.events_off && events {

@@ -6,19 +6,29 @@ use std::sync::Arc;
 use driftless_core::endpoint::{Inspect, SinkEndpoint, SourceEndpoint};
 use driftless_core::error::{Fault, Result};
 use driftless_core::model::{Checkpoint, Finding};
+use driftless_core::passes;
 use driftless_core::source::Fut;
+use driftless_core::store::Store;
 
 use crate::open::locate;
 use crate::reader::{FileReader, blocking};
+use crate::source::polled;
 use crate::{Options, Role, SqliteSink, SqliteSource, SqliteStore, check};
 
-pub(crate) fn source(options: &Options) -> Result<SourceEndpoint> {
-    let store = Arc::new(SqliteStore::open(options, Role::Source)?);
+/// Opens the backend in `options.path` as a source: by its log, or with `events_off` by passes.
+///
+/// # Errors
+/// Config if the path cannot hold a backend.
+pub fn open_source(options: &Options) -> Result<SourceEndpoint> {
+    let (place, store) = (place(options), Arc::new(SqliteStore::open(options, Role::Source)?) as Arc<dyn Store>);
     let inspector = Arc::new(SqliteSide { options: options.clone(), role: Role::Source });
-    Ok(SourceEndpoint {
-        inspector,
-        ..SourceEndpoint::new(place(options), Arc::new(SqliteSource::open(options)?), store)
-    })
+    let endpoint = if options.events_off {
+        let source = Arc::new(polled::passes(place.clone(), options, Arc::clone(&store)));
+        SourceEndpoint::new(place.clone(), source, passes::observed(place, store))
+    } else {
+        SourceEndpoint::new(place, Arc::new(SqliteSource::open(options)?), store)
+    };
+    Ok(SourceEndpoint { inspector, ..endpoint })
 }
 
 pub(crate) fn sink(options: &Options) -> Result<SinkEndpoint> {

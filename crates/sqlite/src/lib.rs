@@ -34,6 +34,7 @@ use std::sync::Arc;
 
 use driftless_core::endpoint::Registration;
 use driftless_core::model::Backend;
+pub use endpoint::open_source;
 pub use options::{Journal, Options, Role, Sync};
 pub use sink::SqliteSink;
 pub use source::SqliteSource;

@@ -187,7 +187,12 @@ pub(crate) fn rollback(cursor: &LogPosition, look: &LogState) -> Option<&'static
     if look.ends.is_some_and(|(first, _)| first.id <= cursor.id && first.created < cursor.created) {
         return Some("its log lacks the last change that driftless read, and has older ones");
     }
-    let is_set_back = cursor.seen.is_some_and(|seen| look.counter.wrapping_sub(seen.counter).cast_signed() < 0);
+    set_back(cursor.seen?.counter, look.counter)
+}
+
+/// Returns the sign of a rollback, if the file's change counter is `now` lower than one that was `seen`.
+pub(crate) fn set_back(seen: u32, now: u32) -> Option<&'static str> {
+    let is_set_back = now.wrapping_sub(seen).cast_signed() < 0;
     is_set_back.then_some("its file has had fewer commits than the one that driftless read")
 }
 

@@ -25,11 +25,6 @@ impl Page {
         Ok(Self { after, from, to })
     }
 
-    /// Describes the page that follows the key `after` in a scan of the whole table. `None` means the first page.
-    pub(crate) fn starting_after(after: Option<Vec<u8>>) -> Self {
-        Self { after, from: Vec::new(), to: Vec::new() }
-    }
-
     /// Reads the rows of the page, up to about `fill_bytes` bytes. Returns true if the range has no further rows.
     pub(crate) fn read(&self, view: &View<'_>, fill_bytes: usize) -> Result<(Rows, bool)> {
         const ATTEMPT: &str = "scan table kv";

@@ -80,15 +80,6 @@ impl Rows {
         })
     }
 
-    /// Adds a key with a body that is encoded already.
-    #[cfg(test)]
-    pub(crate) fn add_raw(&mut self, key: &[u8], body: &[u8]) {
-        self.bytes.extend_from_slice(key);
-        let key_end = self.bytes.len();
-        self.bytes.extend_from_slice(body);
-        self.entries.push(Entry { key_end, end: self.bytes.len(), op: Op::Put, at: 0 });
-    }
-
     /// Appends all entries to `batch`, as changes of `table`.
     pub(crate) fn push_to(&self, batch: &mut Batch, table: u16) {
         for ((key, body), entry) in self.iter().zip(&self.entries) {

@@ -64,7 +64,7 @@ impl Settings for Options {
     }
 
     fn open_source(&self, _: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
-        endpoint::source(self)
+        endpoint::open_source(self)
     }
 
     fn open_sink(&self, _: &PipelineOptions<'_>) -> Result<SinkEndpoint> {

@@ -18,7 +18,6 @@ use crate::options::{Options, Role};
 use crate::page::{Page, bounds_of};
 use crate::reader::{FileReader, View, blocking, no_table};
 use crate::rows::{Key, Rows};
-use crate::source;
 
 /// LIMIT: samples per range when the table is divided. With this many, the sizes of the ranges differ by only some tens
 /// of percent.
@@ -38,13 +37,6 @@ impl SqliteStore {
     pub fn open(options: &Options, role: Role) -> Result<Self> {
         let reader = locate_early(options, role)?.map(Arc::new);
         Ok(Self { options: Arc::new(options.clone()), role, table: Arc::default(), reader })
-    }
-
-    /// With `events_off`, reports the rows that were read to the sources. See [`source::report_read`].
-    fn report_read(&self, rows: &Rows) {
-        if self.role == Role::Source && self.options.events_off {
-            source::report_read(&self.options.file(), rows);
-        }
     }
 
     /// Returns the reader of the file; `None` if the file of a sink is missing. Looks for the file again if it did not
@@ -112,7 +104,6 @@ impl Store for SqliteStore {
             let mut batch = batch;
             let index = batch.table(&range.table);
             let (rows, ended) = rows.unwrap_or((Rows::default(), true));
-            self.report_read(&rows);
             rows.push_to(&mut batch, index);
             // Only the last page of a range can be empty.
             let upto = if ended { Position::End } else { Position::at(batch.key(batch.len() - 1)) };
@@ -127,7 +118,6 @@ impl Store for SqliteStore {
             let rows = self.read("read rows of table kv", move |view| get(view, &keys)).await?;
             let index = batch.table(table);
             if let Some(rows) = rows {
-                self.report_read(&rows);
                 rows.push_to(&mut batch, index);
             }
             Ok(batch)

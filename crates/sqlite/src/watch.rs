@@ -52,7 +52,7 @@ const TICK: Duration = Duration::from_millis(30);
 
 /// The parts of a database file that a commit changes. If a signature [is settled](Signature::is_settled) and a later
 /// signature equals it, nothing was committed in between.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Signature {
     pub file: FileId,
     header: [u8; 100],

@@ -30,38 +30,8 @@ use crate::watch::{FileId, Signature};
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(60);
 /// How long the tail retries if it cannot read the file, before it reports the error.
 const RETRY_FOR: Duration = Duration::from_secs(10);
-/// How long SQLite waits for the lock on the file. After that, [`Feed::next`] checks whether it should stop.
+/// How long SQLite waits for the lock on the file. After that, [`Follower::next`] checks whether it should stop.
 const LOCK_WAIT: Duration = Duration::from_millis(50);
-
-/// Produces the batches of a tail, on the tail's thread.
-pub(crate) trait Feed: Send {
-    /// Looks for changes once, and reads them into `batch`. Returns true if the batch has something to send.
-    fn step(&mut self, batch: &mut Batch) -> Result<bool>;
-
-    /// Returns how long to wait before the next step. `failed`: the previous step could not read the file.
-    fn pause(&self, failed: bool) -> Duration;
-
-    /// Waits for the next changes, and fills `batch` with them. Returns `None` if `stop` was set.
-    fn next(&mut self, mut batch: Batch, stop: &AtomicBool) -> Result<Option<Batch>> {
-        let mut failing_since: Option<Instant> = None;
-        // ORDERING: Relaxed: no other memory depends on the flag, and the next round of the loop sees it.
-        while !stop.load(Ordering::Relaxed) {
-            match self.step(&mut batch) {
-                Ok(true) => return Ok(Some(batch)),
-                Ok(false) => failing_since = None,
-                // A writer is in the middle of its commit, or the file is being replaced.
-                Err(error) if error.fault() == Fault::Transient => {
-                    if failing_since.get_or_insert_with(Instant::now).elapsed() > RETRY_FOR {
-                        return Err(error);
-                    }
-                }
-                Err(error) => return Err(error),
-            }
-            thread::sleep(self.pause(failing_since.is_some()));
-        }
-        Ok(None)
-    }
-}
 
 /// Follows the log for one tail.
 pub(crate) struct Follower {
@@ -222,9 +192,29 @@ impl Follower {
         state.generation = self.generation;
         state.cursor = Some((self.cursor, self.looked));
     }
-}
 
-impl Feed for Follower {
+    /// Waits for the next changes, and fills `batch` with them. Returns `None` if `stop` was set.
+    pub(crate) fn next(&mut self, mut batch: Batch, stop: &AtomicBool) -> Result<Option<Batch>> {
+        let mut failing_since: Option<Instant> = None;
+        // ORDERING: Relaxed: no other memory depends on the flag, and the next round of the loop sees it.
+        while !stop.load(Ordering::Relaxed) {
+            match self.step(&mut batch) {
+                Ok(true) => return Ok(Some(batch)),
+                Ok(false) => failing_since = None,
+                // A writer is in the middle of its commit, or the file is being replaced.
+                Err(error) if error.fault() == Fault::Transient => {
+                    if failing_since.get_or_insert_with(Instant::now).elapsed() > RETRY_FOR {
+                        return Err(error);
+                    }
+                }
+                Err(error) => return Err(error),
+            }
+            thread::sleep(self.pause(failing_since.is_some()));
+        }
+        Ok(None)
+    }
+
+    /// Looks for changes once, and reads them into `batch`. Returns true if the batch has something to send.
     fn step(&mut self, batch: &mut Batch) -> Result<bool> {
         if let Some((partition, base)) = self.ended.take() {
             batch.begin(&partition, base, Steps::Ordinal);

@@ -15,7 +15,7 @@ use driftless_core::source::{Fut, Tail};
 use tokio::sync::mpsc;
 
 use crate::source::SourceHandle;
-use crate::source::follow::Feed;
+use crate::source::follow::Follower;
 
 /// Delivers the changes of a SQLite backend. A separate thread reads them from the file.
 pub(crate) struct SqliteTail {
@@ -29,22 +29,22 @@ pub(crate) struct SqliteTail {
 }
 
 impl SqliteTail {
-    pub(crate) fn start(feed: Box<dyn Feed>, shared: SourceHandle, pool: &Pool) -> Result<Self> {
+    pub(crate) fn start(follower: Follower, shared: SourceHandle, pool: &Pool) -> Result<Self> {
         let (empty, asks) = crossbeam_channel::bounded(1);
         let (answers, filled) = mpsc::channel(1);
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         thread::Builder::new()
             .name("sqlite-tail".into())
-            .spawn(move || run(feed, &asks, &answers, &stopped))
+            .spawn(move || run(follower, &asks, &answers, &stopped))
             .map_err(|error| Error::transient("cannot start the thread that follows a SQLite file").because(error))?;
         Ok(Self { pool: pool.clone(), empty, filled, asked: false, stop, shared })
     }
 }
 
-fn run(mut feed: Box<dyn Feed>, asks: &Receiver<Batch>, answers: &mpsc::Sender<Result<Batch>>, stop: &AtomicBool) {
+fn run(mut follower: Follower, asks: &Receiver<Batch>, answers: &mpsc::Sender<Result<Batch>>, stop: &AtomicBool) {
     for batch in asks {
-        let Some(answer) = feed.next(batch, stop).transpose() else { return };
+        let Some(answer) = follower.next(batch, stop).transpose() else { return };
         if answers.blocking_send(answer).is_err() {
             return;
         }

@@ -22,7 +22,7 @@ struct Followed {
 }
 
 impl Followed {
-    async fn from(source: &SqliteSource, at: Checkpoint, pool: &Pool) -> Self {
+    async fn from(source: &dyn driftless_core::source::Source, at: Checkpoint, pool: &Pool) -> Self {
         let tail = source.tail(&at, pool).await.unwrap();
         Self { tail, at, rows: Default::default(), changes: 0 }
     }
@@ -568,7 +568,7 @@ fn a_backend_without_events_is_followed_by_difference() {
     let put = |key: &str, value: &str| format!("insert or replace into kv values ('{key}', 1, null, '{value}', 'r');");
     backend.sql(&(0..500).map(|n| put(&format!("/k/{n:03}"), "old")).collect::<String>());
     runtime().block_on(async {
-        let source = SqliteSource::open(&options).unwrap();
+        let source = driftless_sqlite::open_source(&options).unwrap().source;
         let pool = Pool::new(16, 256);
         let snapshot_position = source.snapshot_position().await.unwrap();
         assert!(
@@ -576,7 +576,7 @@ fn a_backend_without_events_is_followed_by_difference() {
             "nothing was written, so the pin is still the head"
         );
         backend.sql(&put("/between", "pin and tail"));
-        let mut followed = Followed::from(&source, snapshot_position, &pool).await;
+        let mut followed = Followed::from(&*source, snapshot_position, &pool).await;
         backend.sql(&format!(
             "{} {} delete from kv where key = '/k/007' or key = '/k/499';",
             put("/k/003", "new"),
@@ -594,12 +594,12 @@ fn a_backend_without_events_is_followed_by_difference() {
         followed.reach(&source.head().await.unwrap()).await;
         assert_eq!(followed.changes - count, 250, "only every second row has changed");
         // Another process does not know the earlier state. That is a gap, and a new pin ends it.
-        let restarted = SqliteSource::open(&options).unwrap();
+        let restarted = driftless_sqlite::open_source(&options).unwrap().source;
         let lost = restarted.tail(&followed.at, &pool).await.map(drop).unwrap_err();
         assert_eq!(lost.fault(), Fault::PositionLost, "{lost}");
         let snapshot_position = restarted.snapshot_position().await.unwrap();
-        assert_eq!(names(&snapshot_position), ["2"]);
-        let mut resynced = Followed::from(&restarted, snapshot_position, &pool).await;
+        assert_ne!(names(&snapshot_position), names(&followed.at));
+        let mut resynced = Followed::from(&*restarted, snapshot_position, &pool).await;
         backend.sql("delete from kv where key = '/a'");
         resynced.reach(&restarted.head().await.unwrap()).await;
         assert_eq!(resynced.rows.into_iter().collect::<Vec<_>>(), [("/a".to_owned(), None)]);
@@ -614,16 +614,15 @@ fn a_short_lived_row_is_deleted_wherever_it_was_copied() {
     let gone = |key: &str| format!("delete from kv where key = '{key}'");
     backend.sql(&put("/stays"));
     runtime().block_on(async {
-        let source = SqliteSource::open(&options).unwrap();
+        let source = driftless_sqlite::open_source(&options).unwrap().source;
         // A second pipeline opens the same source, but the first one reads it for both.
-        let _other = SqliteSource::open(&options).unwrap();
-        let store = SqliteStore::open(&options, Role::Source).unwrap();
+        let store = driftless_sqlite::open_source(&options).unwrap().store;
         let snapshot_position = source.snapshot_position().await.unwrap();
         // A first copy reads a row that no pass of the tail sees.
         backend.sql(&put("/copied"));
-        assert_eq!(scan_all(&store, &store.ranges(1).await.unwrap(), 1 << 16).await.len(), 2);
+        assert_eq!(scan_all(&*store, &store.ranges(1).await.unwrap(), 1 << 16).await.len(), 2);
         backend.sql(&gone("/copied"));
-        let mut followed = Followed::from(&source, snapshot_position, &Pool::new(4, 1 << 16)).await;
+        let mut followed = Followed::from(&*source, snapshot_position, &Pool::new(4, 1 << 16)).await;
         followed.reach(&source.head().await.unwrap()).await;
         assert_eq!(followed.rows.iter().collect::<Vec<_>>(), [(&"/copied".to_owned(), &None)]);
         // A repair beside the stream does the same. The tail does not look at the file until the next
@@ -640,22 +639,25 @@ fn a_short_lived_row_is_deleted_wherever_it_was_copied() {
 }
 
 #[test]
-fn a_file_missing_at_the_end_of_a_pass_is_retried() {
+fn a_file_missing_for_a_moment_costs_no_change_and_no_gap() {
     let backend = Lite::teleport("delete");
     let options = Options { events_off: true, ..backend.options() };
     runtime().block_on(async {
-        let source = SqliteSource::open(&options).unwrap();
+        let source = driftless_sqlite::open_source(&options).unwrap().source;
         // A batch holds one row.
-        let mut followed = Followed::from(&source, source.snapshot_position().await.unwrap(), &Pool::new(4, 1)).await;
+        let mut followed = Followed::from(&*source, source.snapshot_position().await.unwrap(), &Pool::new(4, 1)).await;
         backend.sql("insert into kv values ('/a', 1, null, 'x', 'r'), ('/b', 1, null, 'x', 'r')");
         followed.one().await.unwrap();
         assert_eq!(followed.changes, 1, "the first batch has only one of the two changes");
         let (file, aside) = (backend.file(), backend.dir.join("aside"));
         std::fs::rename(&file, &aside).unwrap();
-        let waiting = tokio::time::timeout(Duration::from_millis(200), followed.one()).await;
-        assert!(waiting.is_err(), "{waiting:?}");
+        // The second change is sent, but never committed.
+        let at = followed.at.clone();
+        followed.one().await.unwrap();
+        assert_eq!(followed.one().await.unwrap_err().fault(), Fault::Transient);
         std::fs::rename(&aside, &file).unwrap();
+        let mut followed = Followed::from(&*source, at, &Pool::new(4, 1)).await;
         followed.reach(&source.head().await.unwrap()).await;
-        assert_eq!(followed.rows.into_keys().collect::<Vec<_>>(), ["/a", "/b"]);
+        assert_eq!(followed.rows.into_keys().collect::<Vec<_>>(), ["/b"]);
     });
 }

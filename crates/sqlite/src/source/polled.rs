@@ -1,0 +1,48 @@
+//! Follows a backend that keeps no log (`events_off`), by [`Passes`]. A pass runs only after a commit.
+
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
+use std::time::Duration;
+
+use driftless_core::passes::{Look, Pace, Passes, Polled};
+use driftless_core::source::Fut;
+use driftless_core::store::Store;
+
+use crate::options::Options;
+use crate::reader::{FileReader, blocking};
+
+pub(crate) fn passes(name: String, options: &Options, store: Arc<dyn Store>) -> Passes {
+    let reader = Arc::new(FileReader::new(&options.file(), options.busy_timeout, false));
+    Passes::new(name, store, Arc::new(PolledFile { reader, least: options.timing.periods.rescan }))
+}
+
+struct PolledFile {
+    reader: Arc<FileReader>,
+    least: Duration,
+}
+
+impl Polled for PolledFile {
+    /// The stamp is the file's change counter, which shows a rollback.
+    fn look(&self) -> Fut<'_, Look> {
+        let reader = Arc::clone(&self.reader);
+        Box::pin(blocking(move || {
+            let signature = reader.signature()?;
+            Ok(Look {
+                lineage: format!("sqlite/{}", signature.file),
+                version: signature
+                    .is_settled()
+                    .then(|| BuildHasherDefault::<DefaultHasher>::new().hash_one(&signature)),
+                stamp: signature.counter().to_string(),
+            })
+        }))
+    }
+
+    /// A read can make Teleport wait, so passes take at most a tenth of the time.
+    fn pace(&self, _bytes: u64, took: Duration) -> Pace {
+        Pace { interval: self.least.max(took * 10), dollars_a_month: None }
+    }
+
+    fn has_transactions(&self) -> bool {
+        true
+    }
+}
