@@ -41,7 +41,7 @@ pub use self::ops::failover::{Failover, FailoverOptions};
 pub use self::ops::hold::Held;
 pub use self::ops::job::{Job, VerifyOptions};
 pub use self::ops::outcome::{CheckResult, Copied, Verified};
-pub use self::ops::promote::{Objects, Receipt, Source};
+pub use self::ops::promote::{Objects, Receipt, Source, StopServers};
 pub use self::ops::reasons::Reasons;
 pub use self::ops::replaced::LostItems;
 pub use self::ops::standby::{Confirmed, Promoted, Step};

@@ -36,10 +36,11 @@ pub(super) async fn promote(
     identity: Option<Keyring>,
     printer: Printer,
 ) -> Result<Exit> {
-    let Promote { to, at, servers_stopped, force, accept_held, .. } = *options;
+    let Promote { to, at, planned, force, accept_held, .. } = *options;
+    let servers_stopped = options.servers_stopped || planned;
     let source_lost = options.source_lost || at.is_some();
     let mut given = Permissions { source_lost, servers_stopped, force, accept_held, ..Permissions::default() };
-    let mut failover = replicator.prepare_failover(FailoverOptions { to, source_lost, at, identity }).await?;
+    let mut failover = replicator.prepare_failover(FailoverOptions { to, source_lost, at, identity, planned }).await?;
     let print = |receipt: &Receipt| printer.event("receipt", receipt, &receipt::text(receipt));
     if options.dry_run {
         failover.previews().try_for_each(print)?;
@@ -49,9 +50,16 @@ pub(super) async fn promote(
         }
         return Ok(Exit::Done);
     }
-    choose_state(replicator, options, &mut failover, &mut given, print).await?;
-    let confirmed = confirm(&failover, given)?;
-    let promoted = failover.promote(confirmed, print).await?;
+    let promoted = if planned {
+        let servers: Vec<_> = failover.previews().flat_map(|receipt| receipt.servers.clone()).collect();
+        failover
+            .promote_planned(given, &|is_written| Box::pin(ask_to_stop(&servers, is_written, printer)), print)
+            .await?
+    } else {
+        choose_state(replicator, options, &mut failover, &mut given, print).await?;
+        let confirmed = confirm(&failover, given)?;
+        failover.promote(confirmed, print).await?
+    };
     let steps = promoted
         .steps()
         .await
@@ -74,6 +82,36 @@ pub(super) async fn promote(
     hook.map(|()| Exit::Done)
 }
 
+/// Asks the operator, or a script, to stop the auth `servers`. Replication goes on meanwhile.
+async fn ask_to_stop(servers: &[String], is_written: bool, printer: Printer) -> Result<()> {
+    let news = if is_written { "The source is STILL WRITTEN." } else { "Both sides are compared." };
+    let text = line(format!("{news} Now stop the auth servers of the source for good, and then answer yes."))
+        + &servers.iter().map(|server| line(format!("  {server}"))).collect::<String>()
+        + &line("This process replicates meanwhile. If it ends without a promotion, start `driftless run` again.");
+    printer.event("stop_servers", &json!({ "servers": servers, "still_written": is_written }), &text)?;
+    let (sender, answer) = tokio::sync::oneshot::channel();
+    // The runtime would wait for a blocking task, even after an error.
+    std::thread::spawn(move || {
+        let question = "Are they stopped? Answer yes, or no to give up:";
+        let (words, is_script) = (["y", "yes", "n", "no"], !std::io::stdin().is_terminal());
+        let is_clear = |answer: &String| is_script || answer.is_empty() || words.contains(&answer.trim());
+        sender.send(std::iter::repeat_with(|| ask(question).unwrap_or_default()).find(is_clear))
+    });
+    match answer.await {
+        Ok(Some(answer)) if ["y", "yes"].contains(&answer.trim()) => Ok(()),
+        _ => Err(Error::config("nothing was promoted, because the answer on stdin was not yes")),
+    }
+}
+
+/// Returns the next line of stdin in lower case; empty at its end. Shows `question` only if that is a terminal.
+fn ask(question: &str) -> std::io::Result<String> {
+    let (input, mut answer) = (std::io::stdin(), String::new());
+    if input.is_terminal() {
+        write!(std::io::stderr(), "{question} ")?;
+    }
+    input.lock().read_line(&mut answer).map(|_| answer.to_lowercase())
+}
+
 /// At a terminal, asks what becomes of held changes, and shows an earlier state. Elsewhere, prints what is held.
 async fn choose_state(
     replicator: &Replicator,
@@ -94,7 +132,7 @@ async fn choose_state(
                     to: options.to,
                     source_lost: true,
                     at: hold.before,
-                    identity: None,
+                    ..FailoverOptions::default()
                 })
                 .await?;
         } else {
@@ -175,16 +213,13 @@ pub(super) async fn failback(replicator: &Replicator, print_iam: bool, printer: 
 /// Asks `question` at the terminal, and returns whether the answer is yes. Returns false if there is no terminal.
 /// `option` is the command-line flag that answers yes. If reading the answer fails, the error suggests that flag.
 pub(super) fn ask_yes_no(option: &str, question: &str) -> Result<bool> {
-    let (input, mut output) = (std::io::stdin(), std::io::stderr());
-    if !input.is_terminal() {
+    if !std::io::stdin().is_terminal() {
         return Ok(false);
     }
-    let mut answer = String::new();
-    let exchange = write!(output, "{question} [y/N] ").and_then(|()| output.flush());
-    exchange.and_then(|()| input.lock().read_line(&mut answer)).map_err(|error| {
+    let answer = ask(&format!("{question} [y/N]")).map_err(|error| {
         Error::config(format!("cannot read your answer at the terminal; add `{option}` instead")).because(error)
     })?;
-    Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
+    Ok(["y", "yes"].contains(&answer.trim()))
 }
 
 #[cfg(feature = "sqlite")]

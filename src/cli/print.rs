@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Level, time};
+use driftless_core::source::Evidence;
 use driftless_core::timing::wall_clock;
 use driftless_core::yaml::write::printable;
 use driftless_engine::status::BackupStatus;
@@ -173,6 +174,7 @@ fn finding_text(finding: &CheckResult, is_coloured: bool) -> String {
     let CheckResult { name, side, severity, what, advice } = finding;
     let (severity, colour) = match severity {
         Level::Note => ("note", 32),
+        Level::Info => ("info", 32),
         Level::Warning => ("warning", 33),
         Level::Error => ("ERROR", 31),
     };
@@ -205,6 +207,7 @@ pub(super) fn table(views: &[View]) -> String {
         let all = [
             Some(sentence(view)).filter(|said| !said.is_empty()),
             view.unfit.as_ref().map(|why| format!("no failover is possible: {why}")),
+            view.feed.map(|feed| feed.to_string()),
             view.backup.as_ref().map(backup_sentence),
             (view.left_out > 0).then(|| format!("{} changes were left out, {why}", number(view.left_out))),
             view.host.as_ref().map(|host| format!("runs on {host}")),
@@ -252,13 +255,18 @@ pub(super) fn reach(complete: Option<jiff::Timestamp>) -> String {
 
 /// Returns the lag of a pipeline as text. The lag is `unknown` until the copy has been consistent.
 pub(super) fn lag(view: &View) -> String {
+    let about = if is_estimate(view) { "~" } else { "" };
     match view.lag_seconds.filter(|_| view.was_consistent) {
         _ if view.state == State::Promoted => "-".to_owned(),
         None => "unknown".to_owned(),
-        Some(lag) if lag < 1.0 => format!("{lag:.1} s"),
+        Some(lag) if lag < 1.0 => format!("{about}{lag:.1} s"),
         // Whole seconds, as in the reasons.
-        Some(lag) => format!("{} s", lag.trunc()),
+        Some(lag) => format!("{about}{} s", lag.trunc()),
     }
+}
+
+fn is_estimate(view: &View) -> bool {
+    view.feed.is_some_and(|feed| feed.evidence != Evidence::Observed)
 }
 
 /// Returns one sentence that tells an operator how current the copy is.
@@ -271,7 +279,10 @@ fn sentence(view: &View) -> String {
             let why = if view.reasons.is_empty() { String::new() } else { format!(": {}", view.reasons) };
             format!("the replica is {} s behind{why}", lag.trunc())
         }
-        Some(_) if is_followed && view.consistent && view.reasons.is_empty() => "the replica is up to date".to_owned(),
+        Some(_) if is_followed && view.consistent && view.reasons.is_empty() => match is_estimate(view) {
+            true => "the replica has all that the stream shows; the lag is an estimate".to_owned(),
+            false => "the replica is up to date".to_owned(),
+        },
         _ => view.reasons.to_string(),
     }
 }

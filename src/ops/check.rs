@@ -11,7 +11,7 @@ use driftless_core::telemetry::waits::waiting;
 use driftless_engine::preflight::{self, refusals};
 
 use crate::config::{AnyPipeline, Config, Destination, ObjectPipeline, Pipeline, Snapshot};
-use crate::ops::cost::cost;
+use crate::ops::cost::{cost, monthly};
 use crate::ops::objects::{self, ObjectRoute};
 use crate::ops::outcome::{CheckResult, Policy};
 use crate::ops::route::Route;
@@ -37,7 +37,7 @@ pub(crate) async fn check_pipeline(config: &Config, pipeline: &Pipeline) -> Vec<
     match Route::open(config, pipeline) {
         Ok(route) => {
             let what = format!("`src` and `dst` of {} to answer", pipeline.name);
-            waiting(what, findings.check_route(config, route, pipeline)).await;
+            waiting(what, Box::pin(findings.check_route(config, route, pipeline))).await;
         }
         Err(error) => findings.report_open_errors(&error, config, pipeline),
     }
@@ -197,6 +197,9 @@ impl Findings {
         }
         if self.has_answered("src") {
             self.check_cost(&route, pipeline.src.traits().is_billed, record.is_none()).await;
+            if let Some(price) = route.sink.capacity.as_ref().and_then(|capacity| capacity.unit_price) {
+                self.add_all("dst", vec![Box::pin(monthly(&route, price)).await]);
+            }
         }
     }
 

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 
 use crate::config::{Config, Keyring, Pipeline};
 use crate::ops::objects::{ObjectRoute, once};
-use crate::ops::promote::{self, Receipt, Replica};
+use crate::ops::promote::{self, Receipt, Replica, StopServers};
 use crate::ops::route::Route;
 use crate::ops::standby::Promoted;
 
@@ -24,6 +24,8 @@ pub struct FailoverOptions {
     pub at: Option<Timestamp>,
     /// Take the state of `at` from the backup, which these keys decrypt, and not from the journal.
     pub identity: Option<Keyring>,
+    /// The auth servers still run, and [`Failover::promote_planned`] will have them stopped.
+    pub planned: bool,
 }
 
 /// A promotion that is checked, and has changed nothing yet.
@@ -53,7 +55,8 @@ impl Failover {
                 slices,
                 source_lost,
                 options.at,
-                options.identity.as_ref()
+                options.identity.as_ref(),
+                options.planned
             )))),
             join_all(routes.iter().map(|route| Box::pin(once::probe(route)))),
         );
@@ -96,13 +99,39 @@ impl Failover {
     /// # Errors
     /// Those of [`Failover::admit`]. After any other error, prepare and promote again: every step may be repeated.
     pub async fn promote(
+        self,
+        confirmed: Permissions,
+        done: impl FnMut(&Receipt) -> Result<()> + Send,
+    ) -> Result<Promoted> {
+        self.carry_out(confirmed, None, done).await
+    }
+
+    /// Like [`Failover::promote`], but compares both sides while the cluster still runs, and then calls `stop_servers`.
+    /// So the cluster is down only for its last changes.
+    ///
+    /// # Errors
+    /// Also Config if a source cannot be used, and the error of `stop_servers`.
+    pub async fn promote_planned(
+        self,
+        confirmed: Permissions,
+        stop_servers: StopServers<'_>,
+        done: impl FnMut(&Receipt) -> Result<()> + Send,
+    ) -> Result<Promoted> {
+        if self.permissions(confirmed).source_lost {
+            return Err(Error::config("cannot plan a failover without the source; stop its auth servers, and promote"));
+        }
+        self.carry_out(Permissions { servers_stopped: true, ..confirmed }, Some(stop_servers), done).await
+    }
+
+    async fn carry_out(
         mut self,
         confirmed: Permissions,
+        stop_servers: Option<StopServers<'_>>,
         mut done: impl FnMut(&Receipt) -> Result<()> + Send,
     ) -> Result<Promoted> {
         self.admit(confirmed)?;
         let confirmed = self.permissions(confirmed);
-        Box::pin(promote::promote(&self.config, &mut self.replicas, confirmed, &mut done)).await?;
+        Box::pin(promote::promote(&self.config, &mut self.replicas, confirmed, stop_servers, &mut done)).await?;
         self.promote_objects(false).await.iter().try_for_each(done)?;
         Ok(Promoted { config: self.config, replicas: self.replicas })
     }

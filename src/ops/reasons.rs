@@ -77,6 +77,9 @@ fn sentence(reason: &Reason) -> String {
         Reason::Unsettled => "the replica is not complete until it has the newest change of the source".into(),
         Reason::Unconfirmed => "waiting for the source to report its newest position".into(),
         Reason::Unread => "the source has changes that have not arrived yet".into(),
+        Reason::QuietStretch => {
+            "reading through a quiet stretch of the stream, which may have changes behind it".into()
+        }
         Reason::UnknownPartitions(count) => format!("the lag is an estimate that leaves out {count} partitions"),
         Reason::NothingCopied => "nothing was copied yet".into(),
         Reason::CopiedOnce => "copied once; no process follows the source".into(),

@@ -462,7 +462,7 @@ mod tests {
             super::scope(&config.pipelines[0]).lanes
         };
         assert_eq!(tables("", "teleport"), 4);
-        assert_eq!([tables("", "raw"), tables("journal: {enabled: false}\n", "teleport")], [1, 1]);
+        assert_eq!([tables("", "raw"), tables("journal: {enabled: false}\n", "teleport")], [4, 1]);
         assert_ne!(scope_of("").extent, scope.extent);
         let etcd = |yaml: &str| {
             let config = config::parse("clone.yaml", yaml, &Nothing).unwrap();

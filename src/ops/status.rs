@@ -8,7 +8,8 @@
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, PipelineRecord, Position, WalkId};
+use driftless_core::model::{Checkpoint, CheckpointEntry, PipelineRecord, Position, WalkId};
+use driftless_core::passes;
 use driftless_core::timing::wall_clock;
 use driftless_engine::plan::{self, Plan};
 use driftless_engine::preflight;
@@ -166,6 +167,14 @@ fn remote_state(record: &PipelineRecord, extent: &str, covered: bool) -> State {
         Plan::Resync { generation } => Phase::of_resync(generation).0.into(),
         Plan::Begin { .. } | Plan::Load { .. } => State::Snapshot,
     }
+}
+
+/// Whether a replica that was complete is in the resync with which passes begin, as after each of their restarts.
+pub(super) fn resyncs_by_passes(record: &PipelineRecord) -> bool {
+    let frontier = record.frontier();
+    passes::stamp(&frontier).is_some()
+        && frontier.names(&CheckpointEntry::Loaded.id())
+        && plan::generation(&record.checkpoints()) > 1
 }
 
 /// Whether `clone` has finished this copy, and no process has followed the source since.

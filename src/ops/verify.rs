@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use driftless_core::error::{Error, Result};
 use driftless_core::model;
 use driftless_core::model::time;
+use driftless_core::source::{Evidence, Feed};
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::admit::{Fact, admit};
 use driftless_engine::clock::RealClock;
@@ -17,7 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline};
-use crate::ops::control::{self, Request};
+use crate::ops::control::{self, Process, Request};
 use crate::ops::outcome::Verified;
 use crate::ops::route::Route;
 use crate::ops::run::REPAIR_STOPPED;
@@ -44,6 +45,12 @@ pub(crate) async fn verify(config: &Config, pipeline: &Pipeline, repair: bool, s
 
     let frontier = status::inspect(&route).await?.map(|record| record.frontier()).unwrap_or_default();
     let (source, local) = (Arc::clone(&route.source.source), route.local.clone());
+    let feed = match control::status(&route.local, route.timing.limits.status).await {
+        Ok(Process::Answers(view)) => view.feed,
+        _ => None,
+    };
+    // The replica may then only be behind, and waiting for a head would not help.
+    let is_unconfirmed = feed.is_some_and(|feed| feed.evidence == Evidence::Unconfirmed);
     let sides = verify::Sides {
         pipeline: route.id.clone(),
         mode: route.mode(),
@@ -54,7 +61,7 @@ pub(crate) async fn verify(config: &Config, pipeline: &Pipeline, repair: bool, s
         sink_store: Arc::clone(&route.sink.store),
         converter: Arc::clone(&route.converter),
         clock: Arc::new(RealClock::default()),
-        patience: pipeline.lag_budget,
+        patience: pipeline.lag_budget + feed.map(Feed::delay).unwrap_or_default(),
         live: status::is_running(&route).await?,
     };
 
@@ -82,7 +89,9 @@ pub(crate) async fn verify(config: &Config, pipeline: &Pipeline, repair: bool, s
     // If the source is lost later, `status` and `promote` can learn of the differences only from this file.
     let at = time(sides.clock.wall());
     let found = format!("a comparison at {at} found that the replica differs from the source (rows: {count})");
-    route.local.save_differences(&route.sides(), (count > 0).then_some(&found));
+    if count == 0 || !is_unconfirmed {
+        route.local.save_differences(&route.sides(), (count > 0).then_some(&found));
+    }
     if verified.equal && route.refuse_other_sides().is_ok() {
         route.local.write(super::watch::VERIFIED, &sides.clock.wall().to_string());
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::mem::discriminant;
 
 use driftless_core::model::{Checkpoint, Position, Slice};
+use driftless_core::source::{Feed, Way};
 use driftless_core::telemetry::waits;
 use driftless_engine::plan;
 use driftless_engine::reason::Reason;
@@ -96,6 +97,9 @@ pub struct View {
     pub lag_seconds: Option<f64>,
     /// Number of changes that were read but are not in the destination yet; null if unknown.
     pub lag_changes: Option<u64>,
+    /// How a source that is polled gets its changes, and whether `lag_seconds` is an estimate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub feed: Option<Feed>,
     /// For each partition, the position up to which the destination has all changes.
     pub frontier: String,
     /// The newest position of the source, per partition.
@@ -214,6 +218,7 @@ impl From<&Status> for View {
             was_consistent: has_been_consistent(status),
             lag_seconds: status.lag.map(|lag| lag.as_secs_f64()),
             lag_changes: status.lag_changes,
+            feed: status.feed,
             frontier: positions(&status.frontier),
             head: positions(&status.head),
             heads: status.heads,
@@ -278,7 +283,7 @@ pub(crate) fn unready(status: &Status, budget: std::time::Duration) -> Option<St
                 _ if !status.consistent => return Some(because("not consistent yet", &reasons(status))),
                 None => return Some("the source's newest position is not known yet".to_owned()),
                 Some(lag) if lag > budget && !status.silence.is_zero() => return Some(reasons(status).to_string()),
-                Some(lag) if lag > budget => lag,
+                Some(lag) if lag > budget + status.feed_delay() => lag,
                 Some(_) => return status.problem.clone(),
             };
             format!("{:.1} s behind; `lag_budget` allows {:.1} s", lag.as_secs_f64(), budget.as_secs_f64())
@@ -297,6 +302,7 @@ pub(crate) fn reasons(status: &Status) -> Reasons {
         status.hold.clone().filter(|_| status.phase == Phase::Held).map(|hold| Reason::Held(hold.into())),
         delay.map(Reason::TopicBehind),
         backlog(status),
+        (status.consistent && status.is_unconfirmed() && status.silence.is_zero()).then_some(Reason::QuietStretch),
         status.difference.clone().map(Reason::Differs),
         status.reason.clone(),
         status.refusal.clone().map(Reason::Refused),
@@ -336,7 +342,8 @@ fn backlog(status: &Status) -> Option<Reason> {
     // After a restart of the pipeline, a lag of zero is stale: a failing source may have caused the restart.
     let is_unconfirmed = status.lag.is_some_and(|lag| lag.is_zero());
     let is_current = status.consistent && !is_unconfirmed && status.lag.is_some_and(|lag| lag < CURRENT + status.delay);
-    if status.phase != Phase::CatchingUp || has_reason || is_current {
+    let is_paused = status.feed.is_some_and(|feed| feed.way == Way::Paused);
+    if status.phase != Phase::CatchingUp || has_reason || is_paused || is_current {
         return None;
     }
     Some(match status.lag_changes {

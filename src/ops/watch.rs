@@ -46,6 +46,7 @@ pub(super) async fn watch(config: &Config, route: &Route, status: &StatusHandle)
         if suspicion == Suspicion::None && Instant::now() < due {
             continue;
         }
+        let before = status.get();
         let compared = async {
             // A comparison would wait for a silent source forever.
             status::in_time(route, route.source.inspector.identity()).await?;
@@ -53,11 +54,14 @@ pub(super) async fn watch(config: &Config, route: &Route, status: &StatusHandle)
         };
         let found = match compared.await {
             Ok(verified) if verified.equal => {
+                status.update(|status| status.is_compared = status.changes == before.changes);
                 (due, pause) = (Instant::now() + every, route.timing.periods.guard);
                 continue;
             }
             // If the replica stood still meanwhile, it may only have been behind.
-            Ok(verified) => route.local.differences(&route.sides()).filter(|_| verified.live),
+            Ok(verified) => {
+                route.local.differences(&route.sides()).filter(|_| verified.live && !before.is_unconfirmed())
+            }
             Err(error) => {
                 tracing::warn!(pipeline = %route.id, %error, "the replica could not be compared with its source");
                 (suspicion == Suspicion::ClusterLost)

@@ -309,7 +309,7 @@ fn endpoints_are_checked_key_by_key() {
         ("src: {type: dynamodb, table_name: tab, checkpoint_table: tab}\n".into(), "line 1: `checkpoint_table` in `src` names the same table as `table_name`"),
         ("src: {type: dynamodb, table_name: tab, read_limit: 0}\n".into(), "line 1: `read_limit` in `src` must be a whole number from 1 to"),
         ("src: {type: dynamodb, table_name: tab, region: r}\ndst: {type: dynamodb, table_name: tab, region: r}\n".into(), "line 2: `src` and `dst` are the same table; choose another destination"),
-        ("src: {type: dynamodb, table_name: tab, layout: raw}\ndst: {type: dynamodb, table_name: two, layout: raw}\nlanes: 2\n".into(), "line 3: `lanes` must be 1 for a raw DynamoDB table, because it cannot be read in the order of its keys"),
+        ("src: {type: dynamodb, table_name: tab, layout: raw, changes: compare}\ndst: {type: dynamodb, table_name: two, layout: raw}\n".into(), "line 1: `changes` in `src` can be `compare` only for the state of a Teleport cluster; remove it"),
         ("src: {type: dynamodb, table_name: tab, layout: raw}\ndst: {type: dynamodb, table_name: two, layout: raw, auto_scaling: true}\n".into(), "line 2: `auto_scaling` in `dst` works only for Teleport's tables"),
         (format!("src: {pg}\ndst: {{type: dynamodb, table_name: tab}}\nlanes: 2\n"), "line 3: `lanes` must be 1 for a PostgreSQL source, because TRUNCATE changes all rows at once"),
         (format!("src: {pg}\ndst:\n  type: sqlite\n  path: /x\n  layout: raw\n"), "line 5: `layout` in `dst` must be teleport for a SQLite file"),

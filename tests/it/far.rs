@@ -16,14 +16,15 @@ use driftless_testkit::program::{Site, has_passed};
 use driftless_testkit::teleport::{Item, PG_SCHEMA, PgDb, uuid};
 use driftless_testkit::until::within;
 use driftless_testkit::{boto, pg, pg_tls, port, scale, timing};
-use etcd_client::{Client, ConnectOptions, GetOptions, Txn, TxnOp};
+use etcd_client::{Client, ConnectOptions, GetOptions, Txn, TxnOp, WatchOptions};
 use serde_json::json;
 
+use crate::planned::Planned;
 use crate::promote::cluster_items;
 use crate::prove::sides::Side;
 
 const PATIENCE: Duration = Duration::from_secs(900);
-const STEPS: [&str; 5] = ["check", "initial snapshot", "backlog", "verify", "planned promote"];
+const STEPS: [&str; 6] = ["check", "initial snapshot", "backlog", "verify", "promote --planned", "its downtime"];
 
 /// A backend behind a link. The test's own clients go around the link.
 struct Remote {
@@ -127,7 +128,7 @@ fn source(kind: &str, rows: u64) -> Remote {
 }
 
 /// Goes through [`STEPS`] with the side `far` behind a `round_trip`. Each step includes the program's start.
-fn story(kind: &str, far: &str, round_trip: Duration, rows: u64) -> [Cost; 5] {
+fn story(kind: &str, far: &str, round_trip: Duration, rows: u64) -> [Cost; 6] {
     let (source, sink) = (source(kind, rows), Remote::new(kind, None));
     let site = Site::new("far", &format!("name: far-{far}\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml()));
     // With the short periods of other tests, polls would be most of the round trips.
@@ -150,16 +151,79 @@ fn story(kind: &str, far: &str, round_trip: Duration, rows: u64) -> [Cost; 5] {
     };
     let (check, snapshot) = (command("check"), catch_up());
     source.add("/nodes/", rows);
-    let costs = [check, snapshot, catch_up(), command("verify"), command("promote")];
+    let (backlog, verify, mut planned) = (catch_up(), command("verify"), None);
+    let comparison = measure(link, || planned = Some(Planned::start(&site)));
+    if far == "dst" && rows >= CHANGES && kind != "dynamodb" {
+        let mut all = delays(&source, &sink);
+        all.sort_by(f64::total_cmp);
+        let [median, slow] = [50, 99].map(|percent| all[all.len() * percent / 100]);
+        println!(
+            "PROVE 12.1 {kind}, {round_trip:?}, far dst, 1000 changes a second: {median:.0} ms, 99 % {slow:.0} ms"
+        );
+    }
+    // The servers write until the moment at which they are stopped.
+    source.side.set("/last", "1");
+    let downtime = measure(link, || assert_eq!(planned.as_mut().unwrap().answer("yes")["promoted"], true));
+    assert_eq!(planned.unwrap().exit_code(), Some(0));
+    assert_eq!(sink.side.keys("/last").len(), 1);
+    let costs = [check, snapshot, backlog, verify, comparison, downtime];
     if let Side::Pg(db) = &source.side {
         db.run("select pg_drop_replication_slot(slot_name) from pg_replication_slots");
     }
     costs
 }
 
+const CHANGES: u64 = 10_000;
+
+/// Commits one change each millisecond, and returns the milliseconds until each is visible in the replica.
+fn delays(source: &Remote, sink: &Remote) -> Vec<f64> {
+    match (&source.side, &sink.side, &source.etcd, &sink.etcd) {
+        (Side::Pg(from), Side::Pg(to), ..) => std::thread::scope(|scope| {
+            scope.spawn(|| {
+                from.run(&format!(
+                    "do $$ declare start timestamptz = now() + '1s'; begin for n in 1..{CHANGES} loop \
+                     perform pg_sleep_until(start + n * interval '1ms'); insert into kv values (('/delay/' || n)::bytea, \
+                     clock_timestamp()::text::bytea, null, gen_random_uuid()); commit; end loop; end $$"
+                ))
+            });
+            let millis = to.run(&format!(
+                "create function pg_temp.delay(n int) returns numeric language plpgsql as $$ declare sent bytea; begin \
+                 loop select value into sent from kv where key = ('/delay/' || n)::bytea; exit when found; \
+                 perform pg_sleep(0.001); end loop; \
+                 return 1000 * extract(epoch from clock_timestamp() - convert_from(sent, 'utf8')::timestamptz); end $$; \
+                 select pg_temp.delay(n) from generate_series(1, {CHANGES}) n"
+            ));
+            millis.lines().map(|line| line.parse().unwrap()).collect()
+        }),
+        (Side::Etcd(from, _), Side::Etcd(to, _), Some((_, runtime, writer)), Some((.., reader))) => {
+            runtime.block_on(async {
+                let below = Some(WatchOptions::new().with_prefix());
+                let mut watch = reader.watch_client().watch(to.stored("/delay/"), below).await.unwrap();
+                let (start, mut all) = (tokio::time::Instant::now() + Duration::from_secs(1), Vec::new());
+                for n in 0..CHANGES {
+                    let (mut client, key) = (writer.kv_client(), from.stored(&format!("/delay/{n}")));
+                    tokio::spawn(async move {
+                        tokio::time::sleep_until(start + Duration::from_millis(n)).await;
+                        client.put(key, "eA==", None).await.unwrap()
+                    });
+                }
+                while (all.len() as u64) < CHANGES {
+                    for event in watch.message().await.unwrap().unwrap().events() {
+                        let sent: f64 =
+                            event.kv().unwrap().key_str().unwrap().rsplit('/').next().unwrap().parse().unwrap();
+                        all.push(start.elapsed().as_secs_f64() * 1000.0 - sent);
+                    }
+                }
+                all
+            })
+        }
+        _ => unreachable!(),
+    }
+}
+
 /// Fails if a step needs more than its `[connections, round trips]`, with a far source and with a far destination.
 /// The budgets leave two fifths of room, because a busy machine adds polls, and pulls requests apart.
-fn assert_within(kind: &str, budgets: [[[u64; 2]; 5]; 2]) {
+fn assert_within(kind: &str, budgets: [[[u64; 2]; 6]; 2]) {
     for (far, budget) in ["src", "dst"].into_iter().zip(budgets) {
         let spent =
             story(kind, far, Duration::from_millis(20), 100).map(|(_, spent)| [spent.connections, spent.round_trips]);
@@ -173,7 +237,10 @@ fn assert_within(kind: &str, budgets: [[[u64; 2]; 5]; 2]) {
 fn postgresql_keeps_its_budget_of_round_trips() {
     assert_within(
         "postgresql",
-        [[[5, 65], [11, 145], [7, 60], [3, 30], [8, 155]], [[6, 100], [7, 90], [7, 85], [3, 30], [17, 230]]],
+        [
+            [[5, 65], [11, 145], [7, 60], [3, 30], [8, 130], [3, 65]],
+            [[6, 100], [7, 90], [7, 85], [3, 30], [17, 165], [5, 65]],
+        ],
     );
 }
 
@@ -181,7 +248,10 @@ fn postgresql_keeps_its_budget_of_round_trips() {
 fn etcd_keeps_its_budget_of_round_trips() {
     assert_within(
         "etcd",
-        [[[4, 30], [3, 40], [3, 30], [3, 15], [6, 75]], [[4, 35], [3, 40], [3, 35], [3, 15], [3, 90]]],
+        [
+            [[4, 30], [3, 40], [3, 30], [3, 15], [6, 65], [3, 40]],
+            [[4, 35], [3, 40], [3, 35], [3, 15], [3, 65], [2, 30]],
+        ],
     );
 }
 

@@ -35,6 +35,7 @@ mod kafka;
 mod library;
 mod live;
 mod objects;
+mod planned;
 mod postgres;
 mod preflight;
 mod promote;

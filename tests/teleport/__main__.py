@@ -10,9 +10,10 @@ from failover import Brake, DynamoDb, Kafka, Rotation, Sqlite
 from release import Release  # Needs no Teleport, so it is a proof of its own in scripts/prove.sh.
 from lab import Lab  # noqa: F401 (runs only by name, because it needs root and Compose)
 from test_cluster import TestCluster
+from two_servers import ThreeReaders, TwoServers
 from undo import Undo
 
-PROOFS = (Sqlite, DynamoDb, Rotation, Brake, Backup, Undo, Kafka, TestCluster, Chart, Eks)
+PROOFS = (Sqlite, DynamoDb, Rotation, Brake, Backup, Undo, Kafka, TestCluster, Chart, Eks, TwoServers, ThreeReaders)
 
 sandbox.isolate()
 unittest.main(defaultTest=[proof.__name__ for proof in PROOFS], verbosity=2)

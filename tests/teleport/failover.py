@@ -38,7 +38,7 @@ log.dirs=kafka
 
 # Findings of `check` that are true here: a new table has its minimum capacity, the capture runs elsewhere,
 # and `init` makes no keys.
-EXPECTED = r"note |warning .* write units|warning capture: another process runs|warning .* is not encrypted"
+EXPECTED = r"note |info |warning .* write units|warning capture: another process runs|warning .* is not encrypted"
 
 # The pipe stands in for `ssh home systemctl start teleport`.
 ON_PROMOTE = """if grep -q '"live": *"src"'; then echo > start-home; fi"""

@@ -7,9 +7,12 @@
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::model::{Batch, Buffers, Recycler};
+
+/// LIMIT: the least memory that is counted for a batch, in bytes.
+const SMALL: usize = 4 << 10;
 
 /// Hands out empty batches. Clones share one pool and are cheap.
 #[derive(Clone)]
@@ -17,6 +20,8 @@ pub struct Pool(Arc<Inner>);
 
 struct Inner {
     credits: Semaphore,
+    /// Room for the copies that [`Pool::compact`] makes, in units of [`SMALL`] bytes.
+    small: Arc<Semaphore>,
     spare_in: Sender<Buffers>,
     spare_out: Receiver<Buffers>,
     batch_bytes: usize,
@@ -27,7 +32,8 @@ impl Pool {
     /// Creates a pool of `count` batches. Each is filled up to about `batch_bytes` bytes.
     pub fn new(count: usize, batch_bytes: usize) -> Self {
         let (spare_in, spare_out) = crossbeam_channel::bounded(count);
-        Self(Arc::new(Inner { credits: Semaphore::new(count), spare_in, spare_out, batch_bytes, count }))
+        let small = Arc::new(Semaphore::new(count * batch_bytes / 4 / SMALL));
+        Self(Arc::new(Inner { credits: Semaphore::new(count), small, spare_in, spare_out, batch_bytes, count }))
     }
 
     /// Creates a pool that limits the changes in flight to `memory` bytes. Half of the memory is for batches, the other
@@ -53,6 +59,26 @@ impl Pool {
         Batch::with_buffers(buffers, Some(Arc::clone(&self.0) as Arc<dyn Recycler>))
     }
 
+    /// Returns `batch`, or a copy without spare room if the pool runs low. A far sink holds each batch for a round trip,
+    /// and a few dozen small transactions would use up the pool. All copies take an eighth of the pool's memory.
+    pub fn compact(&self, batch: Batch) -> Batch {
+        let bytes = batch.bytes() + 128 * batch.len();
+        if self.free() > self.count() / 2 || bytes > self.batch_bytes() / 4 {
+            return batch;
+        }
+        let Ok(room) = Arc::clone(&self.0.small).try_acquire_many_owned((bytes / SMALL + 1) as u32) else {
+            return batch;
+        };
+        let mut copy = Batch::with_buffers(Buffers::default(), Some(Arc::new(room)));
+        copy.copy_from(&batch);
+        copy
+    }
+
+    /// Returns how many batches can be in use, with the copies of [`Pool::compact`].
+    pub fn most(&self) -> usize {
+        self.count() + self.count() * self.batch_bytes() / 4 / SMALL
+    }
+
     /// Returns how many batches the pool has, free or in use.
     pub fn count(&self) -> usize {
         self.0.count
@@ -62,6 +88,10 @@ impl Pool {
     pub fn free(&self) -> usize {
         self.0.credits.available_permits()
     }
+}
+
+impl Recycler for OwnedSemaphorePermit {
+    fn recycle(&self, _: Buffers) {}
 }
 
 impl Recycler for Inner {

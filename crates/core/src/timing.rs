@@ -55,13 +55,15 @@ pub struct Periods {
     /// The longest pause for a quiet shard, unless a longer one is configured: 1 s. A new record waits at most
     /// this long.
     pub quiet_shard: Duration,
+    /// How long driftless leaves a shard to other readers: 12 s. Servers retry within 10 s, and then read within one.
+    pub give_way: Duration,
     /// How long a watch may be silent before driftless requests its progress: 3 s.
     pub quiet_watch: Duration,
     /// How often a topic's writer checks whether its topic has lost records or gained partitions: 10 s.
     pub topic: Duration,
     /// How often a topic's reader passes the applied offsets to its consumer group: 5 s.
     pub offsets: Duration,
-    /// The shortest pause between two comparisons of a database file that has no events: 1 s.
+    /// The shortest time between two passes over a source without a stream: 1 s. If reads are billed, it is twice that.
     pub rescan: Duration,
     /// How long a file must be unchanged before it counts as finished: 1 s. Servers write files under their final
     /// names.
@@ -139,6 +141,7 @@ impl Default for Periods {
             slot: seconds(10),
             sequences: seconds(2),
             quiet_shard: seconds(1),
+            give_way: seconds(12),
             quiet_watch: seconds(3),
             topic: seconds(10),
             offsets: seconds(5),
@@ -209,7 +212,7 @@ impl Limits {
 
 impl Timing {
     /// Returns every period and limit with its name in [`VARIABLE`].
-    pub fn fields(&mut self) -> [(&'static str, &mut Duration); 36] {
+    pub fn fields(&mut self) -> [(&'static str, &mut Duration); 37] {
         let Self { periods, limits } = self;
         [
             ("idle_commit", &mut periods.idle_commit),
@@ -224,6 +227,7 @@ impl Timing {
             ("slot", &mut periods.slot),
             ("sequences", &mut periods.sequences),
             ("quiet_shard", &mut periods.quiet_shard),
+            ("give_way", &mut periods.give_way),
             ("quiet_watch", &mut periods.quiet_watch),
             ("topic", &mut periods.topic),
             ("offsets", &mut periods.offsets),

@@ -7,13 +7,13 @@ use crate::connect::Access;
 use crate::cut::MAX_KEYS;
 use crate::describe::{Described, describe, expiry};
 use crate::item::EXPIRES;
-use crate::options::{Options, Role};
+use crate::options::{Changes, Options, Role};
 use crate::read::TableReader;
 use crate::store::refuse_unless_teleport;
 use crate::stream::{
     Streams, {self},
 };
-use crate::{create, units};
+use crate::{cost, create, units};
 
 /// Checks the table, and at a destination also the checkpoint table. Returns what it finds.
 pub(crate) async fn findings(access: &Access) -> Vec<Finding> {
@@ -132,25 +132,45 @@ fn check_reading(table: &Described, options: &Options, found: &mut Vec<Finding>)
     )));
 }
 
-/// Checks whether driftless can follow the table's stream, and counts the stream's shards.
+/// Says how driftless will find the table's changes, and checks that it can.
 async fn check_stream(access: &Access, table: &Described, found: &mut Vec<Finding>) {
+    let (options, limit) = (access.options(), access.reads().units());
+    let take = cost::read_time(limit, table.bytes);
+    let passes = cost::pace(options, limit, table.bytes, take).feed(take);
+    if options.changes == Changes::Compare {
+        return found.push(Finding::info(format!("driftless {passes}")));
+    }
     let arn = match stream::followable(access.options(), table) {
         Ok(Some(arn)) => arn,
         Ok(None) => return found.push(Finding::note("the table has no stream; `run` turns on a stream of new images")),
         Err(error) => return found.push(Finding::error(error.to_string(), "`clone` and `verify` need no stream")),
     };
-    match Streams::new(access).list(&arn).await {
-        Err(error) => found.push(Finding::of_error(&error)),
-        Ok(listing) => {
-            let what = format!(
-                "the table's stream has {} shards, {} of them without child shards; DynamoDB keeps changes for 24 \
-                 hours, and may throttle a shard that has more than two readers; each Teleport auth server is a reader",
-                listing.shards.len(),
-                stream::lineage::leaves(&listing.shards).len(),
-            );
-            found.push(Finding::new(Level::Note, what, "`reader_budget` sets how often driftless reads a shard"));
-        }
+    let (streams, reader) = (Streams::new(access), TableReader::new(access));
+    let (listing, servers) = match tokio::join!(streams.list(&arn), reader.servers()) {
+        (Ok(listing), servers) => (listing, servers.map_or(0, |servers| servers.len())),
+        (Err(error), _) => return found.push(Finding::of_error(&error)),
+    };
+    let open = stream::lineage::leaves(&listing.shards).len();
+    let what = format!(
+        "the table's stream has {} shards, {open} of them without child shards; DynamoDB keeps changes for 24 hours",
+        listing.shards.len()
+    );
+    found.push(Finding::new(Level::Note, what, "`reader_budget` sets how often driftless reads a shard"));
+    let stream = cost::stream(options, open, servers >= 2, servers >= 2);
+    if servers < 2 {
+        return found.push(Finding::info(format!("driftless {stream}")));
     }
+    let (refused, advice) = match options.changes {
+        Changes::Auto => {
+            (passes.to_string(), "`status` shows the way in use; `changes: compare` never reads the stream")
+        }
+        _ => ("falls behind".to_owned(), "set `changes: auto`, which then compares the table in passes"),
+    };
+    let what = format!(
+        "{servers} auth servers read the table's stream, and AWS promises only two readers; driftless lets them go \
+         first and {stream}; if AWS refuses that, it {refused}"
+    );
+    found.push(Finding::warning(what, advice));
 }
 
 fn check_writing(table: &Described, found: &mut Vec<Finding>) {

@@ -23,6 +23,7 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use crate::address::LastAddress;
+use crate::budget::WriteBudget;
 use crate::fault::{ApiError, Cause, cause, fault};
 use crate::options::Options;
 use crate::rate_limit::RateLimit;
@@ -52,7 +53,7 @@ struct Inner {
     address: LastAddress,
     stream_address: LastAddress,
     reads: RateLimit,
-    writes: RateLimit,
+    writes: Mutex<WriteBudget>,
     /// The table's write capacity in units a second, from its latest description; `None` if it has no limit.
     write_units: Mutex<Option<i64>>,
     /// Set once a request has succeeded. If the service refuses the credentials after that, driftless assumes that they
@@ -76,7 +77,7 @@ impl Access {
             address: LastAddress::default(),
             stream_address: LastAddress::default(),
             reads: RateLimit::new(options.max_read_units(None)),
-            writes: RateLimit::new(None),
+            writes: Mutex::default(),
             write_units: Mutex::default(),
             has_succeeded: OnceLock::new(),
             unavailable_since: Mutex::default(),
@@ -111,8 +112,8 @@ impl Access {
         *self.0.write_units.lock()
     }
 
-    /// Returns the rate limit for writing items.
-    pub fn writes(&self) -> &RateLimit {
+    /// Returns the write units that the lanes share.
+    pub(crate) fn writes(&self) -> &Mutex<WriteBudget> {
         &self.0.writes
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use driftless_core::convert::Largest;
 use driftless_core::endpoint::{Capacity, Facts, Inspect, PipelineOptions, Replicas, SinkEndpoint, SourceEndpoint};
 use driftless_core::model::{Checkpoint, Finding, Layout, Table};
+use driftless_core::passes;
 use driftless_core::source::Fut;
 use serde_json::Value;
 
@@ -12,11 +13,12 @@ use crate::{Access, DynamoSink, DynamoSource, DynamoStore, Options, Role, check,
 
 pub(crate) fn source(settings: &Options, pipeline: &PipelineOptions<'_>) -> SourceEndpoint {
     let access = access(settings, pipeline, Role::Source, u32::try_from(pipeline.readers).unwrap_or(u32::MAX));
-    let (source, store) = (Arc::new(DynamoSource::new(&access)), Arc::new(DynamoStore::new(&access)));
+    let source = Arc::new(DynamoSource::new(&access));
+    let store = passes::observed(settings.place(), Arc::new(DynamoStore::new(&access)));
     SourceEndpoint {
         policy: Some(iam::policy(&options_in_region(&access))),
         inspector: Arc::new(TableInspector { access }),
-        ..SourceEndpoint::new(place(settings), source, store)
+        ..SourceEndpoint::new(settings.place(), source, store)
     }
 }
 
@@ -26,6 +28,7 @@ pub(crate) fn sink(settings: &Options, pipeline: &PipelineOptions<'_>) -> SinkEn
     let capacity = Capacity {
         limit: "DynamoDB accepts items of at most 400 KiB, with keys of at most 1016 bytes in UTF-8",
         largest: Largest::default(),
+        unit_price: Some(crate::cost::WRITE_UNIT),
         write_units: Some(|key, body| Ok(units::size(key, body)?.map_or(0, |size| units::of_item(size as u64)))),
     };
     let options = options_in_region(&access);
@@ -36,18 +39,14 @@ pub(crate) fn sink(settings: &Options, pipeline: &PipelineOptions<'_>) -> SinkEn
         server_policy: Some(iam::server_policy(&options)),
         capacity: Some(capacity),
         inspector: Arc::new(TableInspector { access }),
-        ..SinkEndpoint::new(place(settings), sink, store)
+        ..SinkEndpoint::new(settings.place(), sink, store)
     }
 }
 
 fn access(settings: &Options, pipeline: &PipelineOptions<'_>, role: Role, readers: u32) -> Access {
+    let heartbeat_prefix = (settings.layout == Layout::Cluster).then_some(pipeline.heartbeat_prefix);
     let (pipeline, manage_stream) = (pipeline.name.to_owned(), pipeline.manage.stream);
-    Access::new(&Options { pipeline, role, readers, manage_stream, ..settings.clone() })
-}
-
-fn place(settings: &Options) -> String {
-    let region = settings.region.as_deref().map(|region| format!(" in {region}")).unwrap_or_default();
-    format!("dynamodb {}{region}", settings.table)
+    Access::new(&Options { pipeline, role, readers, manage_stream, heartbeat_prefix, ..settings.clone() })
 }
 
 /// Returns the options for an IAM policy. Its ARNs contain the region, so a region that is set only in the

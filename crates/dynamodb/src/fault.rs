@@ -57,6 +57,8 @@ pub(crate) enum Cause {
     Unsupported,
     /// The request itself is wrong.
     InvalidRequest,
+    /// The service blames the request, with a code that driftless does not know.
+    Unknown,
 }
 
 /// Returns the cause of an error of the AWS client.
@@ -67,7 +69,10 @@ pub(crate) fn cause<E: ApiError, R: Debug + 'static>(error: &SdkError<E, R>) -> 
             if meta.code().is_none() && status(service.raw()).is_some_and(|status| status < 300) {
                 return Cause::Unreadable;
             }
-            of_code(meta.code().unwrap_or_default(), meta.message().unwrap_or_default())
+            match of_code(meta.code().unwrap_or_default(), meta.message().unwrap_or_default()) {
+                Cause::Unavailable if meta.code().is_some() && status(service.raw()) == Some(400) => Cause::Unknown,
+                cause => cause,
+            }
         }
         SdkError::ResponseError(_) => Cause::Unreadable,
         // Credentials were loaded once at startup. If they are missing now, their provider is unavailable.
@@ -95,7 +100,10 @@ fn of_code(code: &str, message: &str) -> Cause {
         | "ThrottlingError"
         | "Throttling"
         | "RequestLimitExceeded" => Cause::Throttled,
-        "TransactionConflictException" | "TransactionConflict" | "TransactionInProgressException" => Cause::Conflict,
+        "TransactionConflictException"
+        | "TransactionConflict"
+        | "TransactionInProgressException"
+        | "ReplicatedWriteConflictException" => Cause::Conflict,
         "TransactionCanceledException" => Cause::Canceled,
         "ConditionalCheckFailedException" | "ConditionalCheckFailed" => Cause::ConditionFailed,
         _ if DENIED.contains(&code) => Cause::Denied,
@@ -210,6 +218,7 @@ pub(crate) fn of_cause(attempt: &str, cause: Cause) -> Error {
             "the answer is truncated, or not from DynamoDB; check `endpoint`, and any proxy in front of it",
         ),
         Cause::Unsupported => (Fault::Config, "the server does not support this DynamoDB request; check `endpoint`"),
+        Cause::Unknown => (Fault::Rejected, "DynamoDB rejects the request; look up the code in its documentation"),
         Cause::InvalidRequest => (Fault::Bug, "DynamoDB rejects the request as invalid"),
     };
     Error::new(fault, format!("cannot {attempt}: {what}"))

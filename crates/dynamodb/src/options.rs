@@ -15,12 +15,23 @@ pub enum Role {
     Sink,
 }
 
+/// How driftless finds the changes of a Teleport table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Changes {
+    /// By the stream, but by passes while auth servers leave no room there.
+    Auto,
+    /// Only by the stream.
+    Stream,
+    /// Only by comparing the table in passes.
+    Compare,
+}
+
 /// The default pause between two requests to a shard. A shard allows about five requests a second for all readers
 /// together. Each Teleport auth server sends one a second.
 pub(crate) const READER_PAUSE: Duration = Duration::from_millis(500);
 /// The default limit on read units a second for a Teleport source: a third of 3 000. All of Teleport's data is in one
 /// partition, and a DynamoDB partition serves at most 3 000 units a second.
-const SHARED_UNITS: u32 = 1_000;
+pub(crate) const SHARED_UNITS: u32 = 1_000;
 /// The default of `stream_settle`: how long a new record in the table's stream may take to become readable.
 pub(crate) const STREAM_SETTLE: Duration = Duration::from_secs(2);
 
@@ -89,6 +100,10 @@ pub struct Options {
     pub read_limit: Option<u32>,
     /// How many pipelines read the table at the same time, each with its own rate limit.
     pub readers: u32,
+    /// How changes are found.
+    pub changes: Changes,
+    /// The prefix of the keys under which the other readers of the stream write their heartbeats, if they do.
+    pub heartbeat_prefix: Option<&'static [u8]>,
     /// The shortest pause between an answer of a shard and the next request to it.
     pub reader_pause: Duration,
     /// How long it may take until a new record can be read, or until a new shard is listed.
@@ -124,6 +139,8 @@ impl Options {
             keys: None,
             read_limit: None,
             readers: 1,
+            changes: Changes::Auto,
+            heartbeat_prefix: None,
             reader_pause: READER_PAUSE,
             stream_settle: STREAM_SETTLE,
             manage_stream: false,
@@ -131,6 +148,18 @@ impl Options {
             recoverable: false,
             timing: Timing::default(),
         }
+    }
+
+    /// Returns the table's name in messages.
+    pub(crate) fn place(&self) -> String {
+        let region = self.region.as_deref().map(|region| format!(" in {region}")).unwrap_or_default();
+        format!("dynamodb {}{region}", self.table)
+    }
+
+    /// Returns the shortest pause between two pages of a shard. If that `is_crowded`, driftless reads no more often than
+    /// an auth server does.
+    pub(crate) fn shard_pause(&self, is_crowded: bool) -> Duration {
+        if is_crowded { self.reader_pause.max(self.timing.periods.quiet_shard) } else { self.reader_pause }
     }
 
     /// Returns how many read units a second this pipeline may use; `None` if there is no limit. `provisioned` is the

@@ -46,6 +46,11 @@ impl RateLimit {
         (state.limit, state.burst) = (limit, burst);
     }
 
+    /// Returns how many units a second may be taken; `None` if there is no limit.
+    pub fn units(&self) -> Option<u32> {
+        self.lock().limit
+    }
+
     /// Waits until the next request may be sent.
     pub async fn wait(&self) {
         let (next_at, pause) = {

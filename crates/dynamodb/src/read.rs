@@ -15,15 +15,18 @@ use tokio::time::sleep;
 use crate::body::{
     Attributes, {self},
 };
+use crate::clock::local_time;
 use crate::connect::Access;
 use crate::cut::{
     KeyQuery, {self},
 };
+use crate::item::{EXPIRES, VALUE};
 use crate::layout::{
     Keys, PATH_END, TELEPORT, {self},
 };
 use crate::ledger::s;
 use crate::shape::{HASH, PATH};
+use crate::stream::readers::Servers;
 
 /// LIMIT: keys in one request, set by DynamoDB.
 const AT_ONCE: usize = 100;
@@ -72,6 +75,30 @@ impl TableReader {
         let answer = self.access.send("read items", query).await?;
         self.access.reads().consumed(units(answer.consumed_capacity.as_ref()));
         Ok((answer.items.unwrap_or_default(), answer.last_evaluated_key))
+    }
+
+    /// Reads the auth servers whose heartbeats are valid. That takes a read unit, and does not queue behind scans.
+    pub(crate) async fn servers(&self) -> Result<Servers> {
+        let bounds = self.access.options().heartbeat_prefix.and_then(|prefix| layout::between(prefix, b""));
+        let Some((from, _)) = bounds else { return Ok(Servers::new()) };
+        let to = format!("{from}{}", char::MAX);
+        let query = |client: Client| self.between(&client, &from, &to).consistent_read(true).send();
+        let answer = self.access.send("read the heartbeats of the auth servers", query).await?;
+        let server = |item: &Attributes| {
+            Some((item.get(PATH)?.as_s().ok()?.clone(), item.get(EXPIRES)?.as_n().ok()?.parse().ok()?))
+        };
+        Ok(answer.items().iter().filter_map(server).filter(|(_, until)| *until > local_time()).collect())
+    }
+
+    /// Returns the key of the lock that an auth server takes first when it starts (Teleport's `lib/auth/init.go`).
+    pub(crate) async fn start_lock(&self) -> Result<Option<String>> {
+        let name = format!("{TELEPORT}/cluster_configuration/name");
+        let answer =
+            self.access.send("read the cluster's name", |client| self.between(&client, &name, &name).send()).await?;
+        Ok(answer.items().first().and_then(|item| {
+            let resource: serde_json::Value = serde_json::from_slice(item.get(VALUE)?.as_b().ok()?.as_ref()).ok()?;
+            Some(format!(".locks/{}", resource["spec"]["cluster_name"].as_str()?))
+        }))
     }
 
     /// Whether the table has any of Teleport's items.

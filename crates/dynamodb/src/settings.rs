@@ -14,7 +14,7 @@ use driftless_core::model::{Dataset, Layout, Retention, is_loopback};
 use driftless_core::yaml::Section;
 use serde_json::Value;
 
-use crate::options::Capacity;
+use crate::options::{Capacity, Changes};
 use crate::{BACKEND, Options, Role, endpoint};
 
 pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<dyn Settings>> {
@@ -45,6 +45,11 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
     let (access, secret) = (some("access_key")?, some("secret_key")?);
     options.checkpoints = some("checkpoint_table")?.unwrap_or(options.checkpoints);
     options.read_limit = keys.number("read_limit", 1, 1_000_000)?.and_then(|units| u32::try_from(units).ok());
+    let ways = [("auto", Changes::Auto), ("stream", Changes::Stream), ("compare", Changes::Compare)];
+    options.changes = keys.choice("changes", &ways)?.unwrap_or(options.changes);
+    if options.changes == Changes::Compare && options.layout == Layout::Raw {
+        return Err(keys.wrong("changes", "can be `compare` only for the state of a Teleport cluster; remove it"));
+    }
     options.reader_pause = keys.rate("reader_budget", 0.1, 10_000.0)?.unwrap_or(options.reader_pause);
     options.stream_settle = keys.duration("stream_settle")?.unwrap_or(options.stream_settle);
     let modes = [("", None), ("pay_per_request", Some(false)), ("provisioned", Some(true))];
@@ -75,7 +80,7 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
     Ok(Arc::new(options))
 }
 
-/// LIMIT: the default number of lanes for a copy between two Teleport tables. Each lane has one transaction in flight,
+/// LIMIT: the default number of lanes for a copy between two tables. Each lane has one transaction in flight,
 /// with about a hundred changes. With 80 ms between the regions, a first copy took a third less time with four lanes
 /// than with one; eight were no faster. Each lane writes its record every two seconds, which costs money.
 const BETWEEN_TABLES: u16 = 4;
@@ -120,22 +125,19 @@ impl Settings for Options {
     }
 
     fn traits(&self) -> SourceTraits {
-        let raw = "must be 1 for a raw DynamoDB table, because it cannot be read in the order of its keys";
-        let one_lane = (self.layout == Layout::Raw).then_some(raw);
         SourceTraits {
             forgets: true,
             is_billed: true,
-            lacks_commit_times: false,
-            one_lane,
+            lacks_commit_times: self.changes == Changes::Compare,
+            one_lane: None,
             extent: vec![format!("table {:?}", self.table)],
         }
     }
 
-    /// Returns the default number of lanes: several between two Teleport tables, otherwise one. Several lanes are safe
+    /// Returns the default number of lanes: several between two tables, otherwise one. Several lanes are safe
     /// there, because DynamoDB orders changes only per key, and all changes of a key go through the same lane.
     fn lanes(&self, source: &dyn Settings) -> u16 {
-        let is_between_tables = source.backend() == BACKEND && self.layout == Layout::Cluster;
-        if is_between_tables { BETWEEN_TABLES } else { 1 }
+        if source.backend() == BACKEND { BETWEEN_TABLES } else { 1 }
     }
 
     fn storage(&self) -> Vec<(&'static str, Value)> {

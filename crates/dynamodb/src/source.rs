@@ -1,60 +1,84 @@
-//! Implements [`Source`] for a table: finds the head, pins the start of a new pipeline, and opens the table's stream.
+//! Implements [`Source`] for a table: by its stream, or by [`Passes`] if auth servers leave no room on the stream.
+//!
+//! The way is chosen with each snapshot position. A tail ends with a lost position when the other way is due, so a
+//! change of the way is a gap, and the resync closes it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use driftless_core::error::{Error, Result};
 use driftless_core::model::Checkpoint;
+use driftless_core::passes::{self, Look, Pace, Passes, Polled};
 use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Source, Tail};
+use driftless_core::source::{Feed, Fut, Source, Tail};
+use tokio::time::Instant;
 
 use crate::connect::Access;
-use crate::describe;
-use crate::stream::{
-    StreamState, Streams, {self},
-};
+use crate::options::Changes;
+use crate::stream::{self, StreamState, Streams};
+use crate::{DynamoStore, cost, describe};
 
 /// A source that is one DynamoDB table.
 pub struct DynamoSource {
     streams: Streams,
     shared: Arc<StreamState>,
+    passes: Passes,
 }
 
 impl DynamoSource {
     /// Creates the source. Connects to nothing yet.
     pub fn new(access: &Access) -> Self {
-        Self { streams: Streams::new(access), shared: Arc::default() }
+        let shared = Arc::new(StreamState::new(access));
+        let table = Arc::new(PolledTable { access: access.clone(), shared: Arc::clone(&shared) });
+        let passes = Passes::new(access.options().place(), Arc::new(DynamoStore::new(access)), table);
+        Self { streams: Streams::new(access), shared, passes }
     }
 
-    fn begin(&self, again: bool) -> Fut<'_, Checkpoint> {
-        Box::pin(async move {
-            let snapshot_position = Box::pin(stream::snapshot_position(&self.streams, again)).await?;
-            self.shared.expect();
-            Ok(snapshot_position)
-        })
+    fn compares(&self) -> bool {
+        self.streams.access().options().changes == Changes::Compare || self.passes.feed().is_some()
+    }
+
+    async fn begin(&self, again: bool) -> Result<Checkpoint> {
+        if !self.compares() {
+            if let Some(position) = stream::snapshot_position(&self.streams, &self.shared, again).await? {
+                self.shared.expect(true);
+                return Ok(position);
+            }
+            tracing::warn!(
+                table = self.streams.access().table(),
+                "auth servers leave no room on the table's stream; comparing the table in passes instead"
+            );
+        }
+        let position = self.passes.snapshot_position().await?;
+        self.shared.expect(false);
+        Ok(position)
     }
 }
 
 impl Source for DynamoSource {
     /// DynamoDB does not report where an open shard ends. So this method waits until the running tail has caught up,
-    /// and returns the tail's positions. Returns an empty checkpoint if this process does not follow the stream.
+    /// and returns the tail's positions. Returns an empty checkpoint if this process does not follow the table.
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async {
-            if let Some(head) = self.shared.head().await? {
-                return Ok(head);
+            match self.shared.head().await? {
+                Some(head) => Ok(head),
+                None => self.passes.head().await,
             }
-            describe::present(self.streams.access()).await?;
-            Ok(Checkpoint::default())
         })
     }
 
     fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
-        self.begin(false)
+        Box::pin(self.begin(false))
     }
 
     fn resync_position(&self) -> Fut<'_, Checkpoint> {
-        self.begin(true)
+        Box::pin(self.begin(true))
     }
 
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+        if self.compares() || passes::stamp(from).is_some() {
+            return self.passes.tail(from, pool);
+        }
         Box::pin(async move {
             let tail = Box::pin(stream::tail::open(&self.streams, &self.shared, from, pool)).await?;
             Ok(Box::new(tail) as Box<dyn Tail>)
@@ -63,5 +87,46 @@ impl Source for DynamoSource {
 
     fn problem(&self) -> Option<String> {
         self.shared.problem()
+    }
+
+    fn feed(&self) -> Option<Feed> {
+        self.passes.feed().or(*self.shared.feed.lock())
+    }
+}
+
+struct PolledTable {
+    access: Access,
+    shared: Arc<StreamState>,
+}
+
+impl Polled for PolledTable {
+    fn look(&self) -> Fut<'_, Look> {
+        Box::pin(async {
+            Ok(Look { lineage: format!("dynamodb {}", describe::present(&self.access).await?.id), ..Look::default() })
+        })
+    }
+
+    fn pace(&self, bytes: u64, took: Duration) -> Pace {
+        cost::pace(self.access.options(), self.access.reads().units(), bytes, took)
+    }
+
+    fn has_transactions(&self) -> bool {
+        false
+    }
+
+    fn before_pass(&self) -> Fut<'_, ()> {
+        Box::pin(async {
+            let options = self.access.options();
+            if options.changes == Changes::Compare {
+                return Ok(());
+            }
+            self.shared.find_servers().await?;
+            let readers = self.shared.readers.lock();
+            // Sit out the restart of a server.
+            if readers.is_crowded() || !readers.is_steady(Instant::now(), options.timing.periods.tables) {
+                return Ok(());
+            }
+            Err(Error::position_lost(format!("the stream of table {} has room again; going back to it", options.table)))
+        })
     }
 }

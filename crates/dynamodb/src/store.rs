@@ -4,8 +4,7 @@
 //! this module divides the sort keys into ranges, and queries each range in the order of keys.
 //!
 //! *Raw*: ranges are segments of a parallel scan. DynamoDB decides the order of the rows. A row's position consists of
-//! its ordinal in the scan and its key. A scan can continue from that key. Positions of two scans cannot be compared,
-//! so the stream of a raw table has one lane.
+//! its ordinal in the scan and its key. A scan can continue from that key. Positions of two scans cannot be compared.
 //!
 //! Each page begins right after the last key of the page before. All pages are strongly consistent, but they do not
 //! show the table at one moment.
@@ -247,6 +246,10 @@ impl Store for DynamoStore {
 
     fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
         Box::pin(self.fill(range, after, batch, fill_bytes))
+    }
+
+    fn has_stable_positions(&self) -> bool {
+        self.layout() == Layout::Cluster
     }
 
     fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch> {

@@ -3,6 +3,7 @@
 //! A transaction takes two write units for each KiB of an item, rounded up.
 //! <https://docs.aws.amazon.com/amazondynamodb/latest/developerguide/transaction-apis.html>
 
+use aws_sdk_dynamodb::types::TransactWriteItem;
 use driftless_core::error::Result;
 
 use crate::body;
@@ -32,6 +33,13 @@ pub(crate) fn fits(size: usize) -> bool {
 /// Returns the write units for an item of `size` bytes.
 pub(crate) fn of_item(size: u64) -> u64 {
     2 * size.div_ceil(1 << 10).max(1)
+}
+
+/// Returns the write units that a transaction takes from `table`, if the items that it replaces are no larger.
+pub(crate) fn of_actions(actions: &[TransactWriteItem], table: &str) -> u64 {
+    let puts = actions.iter().filter_map(|action| action.put()).filter(|put| put.table_name == table);
+    let sizes = puts.map(|put| put.item.iter().map(|(name, value)| body::size(name, value) as u64).sum());
+    sizes.chain(actions.iter().filter_map(|action| action.delete()).map(|_| 0)).map(of_item).sum()
 }
 
 /// Returns the write units for `items` items with `bytes` bytes together, as if all were equally large.

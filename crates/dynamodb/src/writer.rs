@@ -21,6 +21,7 @@ use driftless_core::conditional::{Answer, LaneCommits};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, Claim, Commit, LaneRecord, PartitionId};
 use driftless_core::timing::wall_clock;
+use tokio::time::{Instant, sleep_until};
 
 use crate::body::Attributes;
 use crate::change::Change;
@@ -211,13 +212,17 @@ impl DynamoLane {
         name: &(dyn Fn(usize) -> String + Sync),
     ) -> Result<Answer> {
         let client = self.access.client().await?;
-        let token = uuid::Uuid::new_v4().to_string();
+        let (token, units) =
+            (uuid::Uuid::new_v4().to_string(), crate::units::of_actions(&actions, self.access.table()));
         // The inner error is worth a retry.
         let attempt = || async {
-            self.access.writes().wait().await;
+            let now = Instant::now();
+            let turn = self.access.writes().lock().reserve(now, units);
+            if turn > now {
+                sleep_until(turn).await;
+            }
             let request = client.transact_write_items().client_request_token(&token);
             let Err(error) = request.set_transact_items(Some(actions.clone())).send().await else {
-                self.access.writes().consumed(0.0);
                 return Ok(Ok(Answer::Applied));
             };
             let found = match error.as_service_error() {
@@ -237,7 +242,7 @@ impl DynamoLane {
                 return Err(txn::index_mismatch(&item, wanted.as_ref()));
             }
             if found == Cause::Throttled {
-                self.access.writes().throttled();
+                self.access.writes().lock().throttled(Instant::now(), self.access.write_units());
             }
             if !is_transient(found) && found != Cause::Canceled {
                 return Err(self.access.fault(ATTEMPT, &error));

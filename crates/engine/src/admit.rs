@@ -190,8 +190,8 @@ fn refusal(fact: Fact) -> String {
             format!("the source {why}; to promote the replica as it is, without the source, add `--source-lost`")
         }
         Fact::SourceWritten(what) => format!(
-            "the source is still being written: {what}; stop whatever writes there, and try again. If you cannot, add \
-             `--source-lost`, and lose those changes"
+            "the source is still being written: {what}; stop whatever writes there, and try again (`--planned` says \
+             when to stop it). If you cannot, add `--source-lost`, and lose those changes"
         ),
         Fact::ServersRunning(what) => format!("{what}, then add `--servers-stopped`"),
     }

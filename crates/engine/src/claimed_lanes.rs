@@ -12,7 +12,7 @@ use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, Claim, Micros, PartitionId, PipelineRecord, Position, Scope};
 use driftless_core::pool::Pool;
 use driftless_core::sink::Writer;
-use driftless_core::source::Fut;
+use driftless_core::source::{Fut, Way};
 use driftless_core::telemetry::waits::waiting;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -130,7 +130,7 @@ impl<'a> ClaimedLanes<'a> {
         let (mut inboxes, mut done) = (Vec::new(), Vec::new());
         for (number, (record, writer)) in (0..scope.lanes).zip(claimed) {
             // LIMIT: room for every batch of the pool, and for some marks. The pool bounds the changes in flight.
-            let (feeder, work) = inbox(2 * pool.count() + 64);
+            let (feeder, work) = inbox(2 * pool.most() + 64);
             let lane = Lane::new(limits, Arc::clone(&pipeline.converter), &record, periods, pipeline.clock.now());
             let runner = Self::runner(pipeline, number, record.epoch, lane, writer, work, &signals);
             done.push(runner.done.clone());
@@ -293,8 +293,18 @@ impl<'a> ClaimedLanes<'a> {
 
     pub(crate) fn publish(&mut self, now: Duration) {
         let (pipeline, frontier) = (self.pipeline, self.dispatcher.frontier());
-        let limit = pipeline.settings.timing.limits.silence;
+        let limit = pipeline.silence_limit();
         let lag = pipeline.status.lag().lag(now, frontier.checkpoint(), limit);
+        let feed = pipeline.source.feed();
+        // A reader of a stream reports no head while it pauses or is refused.
+        let unseen = pipeline.status.lag().age(now).filter(|age| {
+            feed.is_some_and(|feed| match feed.way {
+                Way::Paused => true,
+                Way::Stream => *age > pipeline.settings.timing.limits.silence,
+                Way::Compare => false,
+            })
+        });
+        let lag = lag.max(unseen.unwrap_or_default());
         let (checkpoint, open) = (frontier.checkpoint().clone(), frontier.changes_open());
         let routed = self.dispatcher.routed();
         let changes = self.changes_before + self.signals.committed();
@@ -309,7 +319,7 @@ impl<'a> ClaimedLanes<'a> {
             status.silence = if status.counts_silence { silence } else { Duration::ZERO };
             status.changes = changes;
             status.complete = complete.map(|complete| complete - status.delay.as_micros() as Micros);
-            status.problem = pipeline.source.problem();
+            (status.problem, status.feed) = (pipeline.source.problem(), feed);
             status.lag_changes = routed.covers(&status.head).then_some(open);
             status.frontier = checkpoint;
             status.lag = (!status.head.is_empty()).then_some(lag + status.delay);
@@ -325,7 +335,7 @@ impl<'a> ClaimedLanes<'a> {
         let Some((asked, head)) = self.unless_busy(head)? else { return Ok(()) };
         self.ended.on_head(&head);
         let now = self.pipeline.clock.now();
-        let limit = self.pipeline.settings.timing.limits.silence;
+        let limit = self.pipeline.silence_limit();
         let away = self.pipeline.status.lag().silence(now, limit);
         if !away.is_zero() {
             report::answers_again(self.pipeline.settings.id.as_str(), "source", away);

@@ -9,7 +9,7 @@ use driftless_core::error::Result;
 use driftless_core::guard::Guard;
 use driftless_core::model::{Acceptance, Batch, Owner, PipelineId, Scope};
 use driftless_core::sink::Sink;
-use driftless_core::source::{Fut, Source};
+use driftless_core::source::{Feed, Fut, Source, Way};
 use driftless_core::store::Store;
 use driftless_core::timing::Timing;
 use tokio::sync::oneshot;
@@ -107,6 +107,12 @@ pub struct Pipeline {
 }
 
 impl Pipeline {
+    /// Returns how long the source may take to report its head. A reader of a stream reports none while it pauses.
+    pub(crate) fn silence_limit(&self) -> std::time::Duration {
+        let stream = self.source.feed().filter(|feed| feed.way != Way::Compare);
+        self.settings.timing.limits.silence + stream.map(Feed::delay).unwrap_or_default()
+    }
+
     /// Returns what the operator allows at this moment.
     pub(crate) fn permissions(&self) -> Permissions {
         let (given, status) = (self.settings.permissions, self.status.get());

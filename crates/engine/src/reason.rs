@@ -55,6 +55,8 @@ pub enum Reason {
     Unconfirmed,
     /// The source has changes that were not received yet.
     Unread,
+    /// The source's reader is in a quiet stretch of its stream, which may have changes behind it.
+    QuietStretch,
     /// The destination has no record of the pipeline.
     NothingCopied,
     /// The lag of this number of partitions is unknown.

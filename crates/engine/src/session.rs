@@ -150,6 +150,7 @@ async fn run_phases(
     if let Some(step) = claimed.ended.recovery_step() {
         claimed.edit_checkpoint(&step.forget, &step.upto).await?;
     }
+    snapshot::align_lanes(claimed, lanes).await?;
     let mut plan = plan::plan(lanes, &pipeline.settings.scope.extent, has_gap, claimed.foreign);
     if let Plan::Begin { resync: resync @ false, .. } = &mut plan {
         *resync = preflight::is_seeded(pipeline).await?;

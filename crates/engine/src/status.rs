@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::model::{Checkpoint, Hold, Micros};
+use driftless_core::source::{Evidence, Feed, Way};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::reason::Reason;
@@ -72,9 +73,12 @@ pub struct Status {
     /// How far the source lags behind the original store, if the source is itself a copy, such as a topic. `lag` and
     /// `complete` include this delay.
     pub delay: Duration,
-
-    /// Number of batches from the source's stream that wrote a row. Deletes do not count, because rows expire.
-    pub writes: u64,
+    /// How the source gets its changes, if it is polled.
+    pub feed: Option<Feed>,
+    /// Set by whoever has found both sides equal, until the next change arrives.
+    pub is_compared: bool,
+    /// When the source's stream last brought a row. Deletes do not count, because rows expire.
+    pub last_write: Option<Micros>,
     /// The time up to which the sink has every change of the source. `None` until the frontier has reached a head.
     pub complete: Option<Micros>,
     /// Number of changes that were read and are not yet durable in the sink. `None` if the tail has not reached the
@@ -139,13 +143,28 @@ impl Status {
     /// Returns whether the sink certainly equals a state that the source had, with nothing missing. While the source
     /// does not answer, the sink may lack changes that were never received.
     pub fn is_known_consistent(&self) -> bool {
-        self.consistent && self.silence.is_zero() && self.difference.is_none()
+        self.consistent
+            && self.silence.is_zero()
+            && self.difference.is_none()
+            && (self.is_compared || !self.is_unconfirmed())
+    }
+
+    /// Returns whether old changes may still wait in the source's stream, although the source has reported its end.
+    pub fn is_unconfirmed(&self) -> bool {
+        self.feed.is_some_and(|feed| feed.evidence == Evidence::Unconfirmed)
+    }
+
+    /// Returns how long the source itself may take to see a change. Limits on lag and silence begin after that.
+    pub fn feed_delay(&self) -> Duration {
+        self.feed.map_or(Duration::ZERO, Feed::delay)
     }
 
     /// Sets the state to `Following` if the sink is consistent (`settled`) and has all known changes, and to
     /// `CatchingUp` otherwise.
     pub(crate) fn set_following(&mut self, settled: bool) {
-        let has_all = self.lag.is_some_and(|lag| lag.is_zero()) || (!self.silence.is_zero() && self.drained);
+        // Passes over a busy source always have another one ahead.
+        let usual = self.feed.filter(|feed| feed.way == Way::Compare).map_or(Duration::ZERO, Feed::delay);
+        let has_all = self.lag.is_some_and(|lag| lag <= usual) || (!self.silence.is_zero() && self.drained);
         self.phase = if settled && has_all { Phase::Following } else { Phase::CatchingUp };
     }
 }

@@ -89,7 +89,7 @@ impl Pipeline {
             self.clock.sleep(self.settings.timing.periods.tick).await;
             let stall = self.status.stall(self.clock.now(), self.settings.timing.limits.silence);
             self.status.update(|status| status.stall = stall);
-            let silence = self.status.lag().silence(self.clock.now(), self.settings.timing.limits.silence);
+            let silence = self.status.lag().silence(self.clock.now(), self.silence_limit());
             if silence.is_zero() {
                 continue;
             }

@@ -108,3 +108,30 @@ impl Simulated {
         all
     }
 }
+
+/// Another reader of the stream's only shard, such as an auth server.
+pub struct OtherReader<'a> {
+    source: &'a Simulated,
+    iterator: Value,
+}
+
+impl<'a> OtherReader<'a> {
+    pub fn of(source: &'a Simulated) -> Self {
+        let stream = &source.world()["streams"][0];
+        let body =
+            json!({"StreamArn": stream["arn"], "ShardId": stream["shards"][0]["id"], "ShardIteratorType": "LATEST"});
+        Self { source, iterator: source.service.call("GetShardIterator", &body).body["ShardIterator"].take() }
+    }
+
+    /// Requests a page, and returns whether it was served. A refusal ends an auth server's stream and empties its
+    /// caches.
+    pub fn is_served(&mut self) -> bool {
+        let mut said = self.source.service.call("GetRecords", &json!({"ShardIterator": self.iterator}));
+        if said.status == 200 {
+            self.iterator = said.body["NextShardIterator"].take();
+        } else {
+            assert!(said.body["__type"].to_string().contains("LimitExceeded"), "{}", said.body);
+        }
+        said.status == 200
+    }
+}

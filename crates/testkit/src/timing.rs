@@ -29,6 +29,7 @@ pub fn timing() -> Timing {
         slot: millis(2_000),
         sequences: millis(400),
         quiet_shard: millis(250),
+        give_way: millis(3_000),
         quiet_watch: millis(500),
         topic: millis(2_000),
         offsets: millis(1_000),

@@ -19,6 +19,9 @@ pub(crate) struct Promote {
     /// Change nothing: say what would happen, and exit as the promotion would without a terminal
     #[arg(long)]
     pub dry_run: bool,
+    /// Compare while the cluster still runs, then ask you to stop its auth servers; reads the answer from stdin
+    #[arg(long, conflicts_with_all = ["source_lost", "at", "servers_stopped"])]
+    pub planned: bool,
     /// Do not use the source, whatever it answers
     #[arg(long)]
     pub source_lost: bool,

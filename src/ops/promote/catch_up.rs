@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, PipelineRecord, Slice};
-use driftless_core::telemetry::waits::waiting;
-use driftless_core::timing::Limits;
+use driftless_core::model::{Checkpoint, Micros, PipelineRecord, Slice};
+use driftless_core::telemetry::waits::{Waiting, waiting};
+use driftless_core::timing::{Limits, wall_clock};
 use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_engine::plan::Plan;
 use driftless_engine::reason::Reason;
 use driftless_engine::status::{Phase, Status, StatusHandle};
 use futures_util::future::try_join_all;
 
-use super::Replica;
+use super::{Replica, StopServers, planned};
 use crate::config::{Config, Lanes, Pipeline};
 use crate::ops::control::{self, Request};
 use crate::ops::local::Local;
@@ -79,10 +79,9 @@ pub(crate) async fn own(local: &Local, limits: &Limits) -> Result<Ownership> {
 }
 
 /// What a copy must have before it may be promoted.
-enum Goal {
-    /// All changes up to the source's head. [`Status::heads`], which counts the source's reports of its head, must
-    /// first reach this number. In a running pipeline the next report may be stale, so callers wait for two more.
-    Head(u64),
+pub(super) enum Goal {
+    /// All changes that the source had at this time.
+    Head(Micros),
     /// Everything up to this position, where the journal ends.
     Journal(Checkpoint),
     /// Everything up to this position of a topic, whichever process applies it.
@@ -92,9 +91,7 @@ enum Goal {
 impl Goal {
     fn is_reached(&self, status: &Status) -> bool {
         match self {
-            Self::Head(heads) => {
-                status.consistent && status.heads >= *heads && status.lag.is_some_and(|lag| lag.is_zero())
-            }
+            Self::Head(at) => status.consistent && status.complete >= Some(*at),
             Self::Journal(end) | Self::Topic(end) => status.frontier.covers_open_partitions(end),
         }
     }
@@ -105,14 +102,18 @@ impl Goal {
 ///
 /// # Errors
 /// Transient, if a replica makes no progress. Config, if it differs from its source, or if that is written.
-pub(super) async fn catch_up(config: &Config, replicas: &mut [&mut Replica]) -> Result<bool> {
+pub(super) async fn catch_up(
+    config: &Config,
+    replicas: &mut [&mut Replica],
+    stop_servers: Option<StopServers<'_>>,
+) -> Result<bool> {
     let (mut running, mut goals, mut lost) =
         (Config { pipelines: Vec::new(), ..config.taking_over() }, Vec::new(), Vec::new());
     for (index, Replica { slices, receipt, has_topic, .. }) in replicas.iter_mut().map(|one| &mut **one).enumerate() {
         let mut is_behind = false;
         for pipeline in &*slices {
             let route = Route::open(config, pipeline)?;
-            let goal = goal(config, &route, *has_topic, receipt).await?;
+            let goal = goal(config, &route, *has_topic, stop_servers.is_some(), receipt).await?;
             is_behind |= goal.is_some();
             lost.extend((!receipt.source_used && !*has_topic).then(|| pipeline.name.clone()));
             goals.push((index, route, goal));
@@ -124,6 +125,11 @@ pub(super) async fn catch_up(config: &Config, replicas: &mut [&mut Replica]) -> 
             ..one.clone()
         }));
     }
+    if stop_servers.is_some() {
+        // Each wait for the next head, or for a lane to commit its position, will be downtime.
+        running.timing.periods.tick /= 4;
+        running.timing.periods.idle_commit /= 2;
+    }
     let has_run = !running.pipelines.is_empty();
     let work = Pipelines::open(&Arc::new(running), &lost.iter().map(String::as_str).collect::<Vec<_>>())?;
     let statuses: HashMap<_, _> = work.statuses().into_iter().map(|(status, _)| (status.get().name, status)).collect();
@@ -134,23 +140,47 @@ pub(super) async fn catch_up(config: &Config, replicas: &mut [&mut Replica]) -> 
         waits.push(async move {
             for (_, route, goal) in goals.iter().filter(|(of, ..)| *of == index) {
                 let waited = statuses.get(&route.pipeline.name).zip(goal.as_ref());
-                Box::pin(wait_and_verify(config, route, waited, &mut replica.receipt)).await?;
+                Box::pin(wait_and_verify(config, route, waited, stop_servers.is_some(), &mut replica.receipt)).await?;
             }
-            Ok(())
+            Result::Ok(())
         });
     }
-    work.run_during(async { try_join_all(waits).await.map(drop) }).await.map(|()| has_run)
+    let mut stopped = None;
+    work.run_during(async {
+        try_join_all(waits).await?;
+        if let Some(stop_servers) = stop_servers {
+            let all: Vec<_> =
+                goals.iter().filter_map(|(_, route, _)| Some((route, statuses.get(&route.pipeline.name)?))).collect();
+            stopped = Some(planned::last_changes(config, &all, stop_servers).await?);
+        }
+        Ok(())
+    })
+    .await?;
+    for replica in replicas.iter_mut().filter(|_| stopped.is_some()) {
+        replica.receipt.set_complete(stopped, false);
+        // These counts are old now, and counting again would be downtime.
+        (replica.receipt.contents.items, replica.receipt.contents.classes) = Default::default();
+        let status = statuses.get(&replica.slices[0].name).filter(|_| !replica.has_topic);
+        replica.own_epoch = status.map(|status| status.get().epoch);
+    }
+    Ok(has_run)
 }
 
 /// Returns what one pipeline must still bring, if anything.
-async fn goal(config: &Config, route: &Route, has_topic: bool, receipt: &mut Receipt) -> Result<Option<Goal>> {
+async fn goal(
+    config: &Config,
+    route: &Route,
+    has_topic: bool,
+    is_planned: bool,
+    receipt: &mut Receipt,
+) -> Result<Option<Goal>> {
     // Another `promote` writes its promotion record before it removes this record, so read them in the opposite order.
     let record = status::inspect(route).await?;
     if !receipt.catches_up() || promotion::read(route).await?.is_some() {
         return Ok(None);
     }
     let end = match (has_topic, receipt.source_used) {
-        (false, true) => return Ok(Some(Goal::Head(1))),
+        (false, true) => return Ok(Some(Goal::Head(wall_clock()))),
         (true, true) => Ok(Some(status::head(route).await?)),
         (true, false) => status::head(route).await.map(Some),
         (false, false) => shared::captured(config, &route.pipeline),
@@ -159,7 +189,7 @@ async fn goal(config: &Config, route: &Route, has_topic: bool, receipt: &mut Rec
     let end =
         end.inspect_err(|error| receipt.warn(format!("cannot read the end of the {log}: {error}"))).unwrap_or_default();
     let frontier = record.as_ref().map(PipelineRecord::frontier).unwrap_or_default();
-    let Some(end) = end.filter(|end| !frontier.covers_open_partitions(end)) else { return Ok(None) };
+    let Some(end) = end.filter(|end| is_planned || !frontier.covers_open_partitions(end)) else { return Ok(None) };
     let needs_resync = record
         .is_none_or(|record| matches!(status::next_step(&record, &route.scope.extent), Plan::Begin { .. }))
         || (has_topic && end.iter().any(|(partition, _)| !frontier.names(partition)));
@@ -171,11 +201,12 @@ async fn goal(config: &Config, route: &Route, has_topic: bool, receipt: &mut Rec
 }
 
 /// Waits until a running pipeline has reached its goal. If the source is used, then compares both sides, and fails if
-/// the source was written meanwhile.
+/// the source was written meanwhile, unless the failover `is_planned`.
 async fn wait_and_verify(
     config: &Config,
     route: &Route,
     running: Option<(&StatusHandle, &Goal)>,
+    is_planned: bool,
     receipt: &mut Receipt,
 ) -> Result<()> {
     const LAST: &str = "the last changes to arrive in the replica";
@@ -191,23 +222,46 @@ async fn wait_and_verify(
         return Ok(());
     }
     let status = running.filter(|(_, goal)| matches!(goal, Goal::Head(_))).map(|(status, _)| status);
-    let writes = status.map(|status| status.get().writes);
+    let is_unconfirmed = || status.is_some_and(|status| status.get().is_unconfirmed());
+    let last_write = || status.and_then(|status| status.get().last_write);
+    let compared = async {
+        if !is_planned {
+            let (may_be_behind, before) = (is_unconfirmed(), last_write());
+            let compared = compare(config, &route.pipeline).await;
+            if compared.is_ok() || !may_be_behind {
+                return (compared, before);
+            }
+        }
+        let waits = Waiting::on(
+            "the end of a quiet stretch in the source's stream, which may have changes behind it; that takes up to \
+             three seconds for each quiet minute, or less with a higher `reader_budget`",
+        );
+        while is_unconfirmed() {
+            tokio::time::sleep(POLL).await;
+        }
+        drop(waits);
+        let before = last_write();
+        (compare(config, &route.pipeline).await, before)
+    };
     let silent = async {
         while status.is_none_or(|status| status.get().silence < route.timing.limits.progress) {
             tokio::time::sleep(POLL).await;
         }
     };
-    let compared = tokio::select! {
-        compared = compare(config, &route.pipeline) => compared,
+    let (compared, before) = tokio::select! {
+        compared = compared => compared,
         () = silent => {
             return Err(Error::transient("cannot compare both sides: the source has stopped answering; try again"));
         }
     };
-    if let Some(status) = status {
-        waiting(LAST, wait_for_goal(route, status, &Goal::Head(status.get().heads + 2))).await?;
-        let written = (Some(status.get().writes) != writes)
-            .then(|| Fact::SourceWritten("its stream has brought new rows".to_owned()));
+    if let Some(status) = status.filter(|_| !is_planned) {
+        waiting(LAST, wait_for_goal(route, status, &Goal::Head(wall_clock()))).await?;
+        let written =
+            (last_write() != before).then(|| Fact::SourceWritten("its stream has brought new rows".to_owned()));
         admit(&format!("promote {}", receipt.pipeline), written, Permissions::default())?;
+    }
+    if is_unconfirmed() && route.pipeline.is_audit() {
+        receipt.warn("the end of the stream is an estimate, so the newest events may be only in the old table");
     }
     receipt.warnings.extend(compared?);
     Ok(())
@@ -234,7 +288,7 @@ pub(super) async fn compare(config: &Config, pipeline: &Pipeline) -> Result<Opti
 }
 
 /// Waits until `goal` is reached.
-async fn wait_for_goal(route: &Route, shared: &StatusHandle, goal: &Goal) -> Result<()> {
+pub(super) async fn wait_for_goal(route: &Route, shared: &StatusHandle, goal: &Goal) -> Result<()> {
     let (local, limits) = (&route.local, &route.timing.limits);
     let (mut last, mut since) = (None, Instant::now());
     let mut allowance = None;
@@ -248,7 +302,7 @@ async fn wait_for_goal(route: &Route, shared: &StatusHandle, goal: &Goal) -> Res
             Goal::Journal(_) if is_open && status.drained => JOURNAL_TIMEOUT,
             // Only the source could close the gap.
             Goal::Journal(_) if status.phase == Phase::Gap => Duration::ZERO,
-            _ => limits.progress,
+            _ => limits.progress + status.feed_delay(),
         };
         if goal.is_reached(&status) {
             return Ok(());

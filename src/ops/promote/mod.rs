@@ -2,7 +2,7 @@
 //!
 //! 1. Check: can the source be trusted, is the replica complete, can an auth server start on it? `--dry-run` ends here.
 //! 2. Stop the process that runs the pipeline, and copy the remaining changes from the source or the journal.
-//! 3. Compare both sides, if the source is used.
+//! 3. Compare both sides, if the source is used. A [`planned`] failover only now has the auth servers stopped.
 //! 4. Fence: claim every lane, so that no earlier process can write any more.
 //! 5. Mark the destination, so that no later process writes there; see [`Promotion`].
 //! 6. Remove the pipeline's records.
@@ -18,6 +18,7 @@ use driftless_core::model::{Claim, Finding, Level, Micros, Owner, PipelineRecord
 use driftless_core::pages::any_row;
 use driftless_core::timing::wall_clock;
 use driftless_engine::admit::{Fact, Permissions, admit};
+use driftless_engine::plan;
 use driftless_engine::reason::Reason;
 use driftless_teleport::cluster::{self, Contents};
 use driftless_teleport::filter::classes::Class;
@@ -26,6 +27,7 @@ use driftless_teleport::vital::NEEDED;
 use futures_util::future::try_join_all;
 use jiff::Timestamp;
 
+pub use self::planned::StopServers;
 pub use self::receipt::{Objects, Receipt, Source};
 use self::rewind::EarlierState;
 use crate::config::{Config, Keyring, Pipeline, Snapshot};
@@ -40,6 +42,7 @@ use crate::ops::{direction, owner, pins, shared, standby, status, watch};
 
 pub(crate) mod catch_up;
 mod held;
+mod planned;
 pub(crate) mod promotion;
 mod receipt;
 mod rewind;
@@ -49,6 +52,10 @@ pub(crate) mod source;
 
 /// The warning for a copy that is complete, but may be out of date.
 const STALE: &str = "no pipeline kept this replica up to date: it has the state of its last copy or use";
+
+/// The objection to a replica for which [`status::resyncs_by_passes`] holds.
+const MIXED: &str =
+    "a resync is not finished, so some items are newer than others; `--at TIME` brings back an older state";
 
 /// One destination, and what its promotion would do.
 pub(crate) struct Replica {
@@ -61,6 +68,8 @@ pub(crate) struct Replica {
     has_topic: bool,
     /// The state to which it is still to be set back.
     earlier: Option<EarlierState>,
+    /// In a planned failover, the epoch under which this process has run its only pipeline.
+    own_epoch: Option<u64>,
 }
 
 /// What the destination and the running process say about one pipeline.
@@ -81,6 +90,7 @@ impl Replica {
         source_lost: bool,
         at: Option<Timestamp>,
         identity: Option<&Keyring>,
+        is_planned: bool,
     ) -> Result<Self> {
         let (begun, route) = (Instant::now(), Route::open(config, &slices[0])?);
         let control = promotion::control(&route)?;
@@ -91,7 +101,14 @@ impl Replica {
                 let why = "it is the live backend already; use `restore --at` with an empty destination";
                 return Err(Error::config(format!("cannot set {} back: {why}", receipt.pipeline)));
             }
-            return Ok(Self { slices: slices.to_vec(), receipt, is_current: false, has_topic: false, earlier: None });
+            return Ok(Self {
+                slices: slices.to_vec(),
+                receipt,
+                is_current: false,
+                has_topic: false,
+                earlier: None,
+                own_epoch: None,
+            });
         }
         slices.iter().flat_map(|one| shared::folders(config, one)).try_for_each(|local| owner::may_acquire(&local))?;
         // The audit log must keep what happened afterwards.
@@ -101,7 +118,8 @@ impl Replica {
                 if let Some(at) = at { held::earlier_state(config, slices, at, identity).await? } else { None };
             Result::Ok((observe(config, slices, earlier.as_ref()).await?, earlier))
         };
-        let (observed, probed) = tokio::join!(Box::pin(observed), Box::pin(source::probe(config, slices, source_lost)));
+        let (observed, probed) =
+            tokio::join!(Box::pin(observed), Box::pin(source::probe(config, slices, source_lost, !is_planned)));
         let (((mut receipt, observed), earlier), probed) = (observed?, probed?);
         receipt.at = at;
         receipt.source_used = probed.state == Source::Healthy && !source_lost;
@@ -114,7 +132,14 @@ impl Replica {
             control.check_writable().await?;
         }
         let is_current = observed.iter().all(|one| one.view.consistent);
-        let mut replica = Self { slices: slices.to_vec(), receipt, is_current, has_topic: probed.has_topic, earlier };
+        let mut replica = Self {
+            slices: slices.to_vec(),
+            receipt,
+            is_current,
+            has_topic: probed.has_topic,
+            earlier,
+            own_epoch: None,
+        };
         replica.review_hold(config).await?;
         check_contents(&route, &mut replica.receipt);
         let (complete, is_estimate) = match &replica.earlier {
@@ -214,7 +239,8 @@ async fn observe(
         receipt.refusals.extend(receipt.contents.refusals().into_iter().map(remedy));
         check_filters(&slices[0], &mut receipt);
     }
-    for Finding { level, what, advice } in review.findings.into_iter().filter(|finding| finding.level != Level::Note) {
+    for Finding { level, what, advice } in review.findings.into_iter().filter(|finding| finding.level >= Level::Warning)
+    {
         if level == Level::Error { &mut receipt.standby_errors } else { &mut receipt.warnings }
             .push(format!("{what}; {advice}"));
     }
@@ -222,6 +248,13 @@ async fn observe(
 }
 
 impl Observed {
+    fn why_incomplete(&self) -> String {
+        let why: Reasons = self.view.reasons.iter().filter(|one| **one != Reason::Incomplete).cloned().collect();
+        let is_resync = self.seen.record.as_ref().is_some_and(|record| plan::generation(&record.checkpoints()) > 1);
+        let remedy = "; `--at TIME` brings back a state from before this resync, and `driftless history` has the times";
+        format!("the replica is not complete: {why}{}", if is_resync { remedy } else { "" })
+    }
+
     /// Adds to `receipt` whether the pipeline has completed the replica. `is_lost` says that its source is not used.
     async fn judge(&self, config: &Config, is_lost: bool, receipt: &mut Receipt) -> Result<()> {
         let (Self { route, view, seen }, mut refusals) = (self, Vec::new());
@@ -246,6 +279,9 @@ impl Observed {
                     receipt.warn(STALE);
                 }
             }
+            Some(record) if is_lost && status::resyncs_by_passes(record) => {
+                receipt.replica_errors.push(MIXED.to_owned())
+            }
             None if is_lost && holds_older_state(route).await? => {
                 receipt.warn(STALE);
                 refusals.extend(other_writer(route).await?);
@@ -254,10 +290,7 @@ impl Observed {
             None if route.pipeline.is_reversed => {
                 refusals.push("nothing was copied back yet; run `driftless failback` first".to_owned())
             }
-            _ => {
-                let why: Reasons = view.reasons.iter().filter(|one| **one != Reason::Incomplete).cloned().collect();
-                refusals.push(format!("the replica is not complete: {why}"));
-            }
+            _ => refusals.push(self.why_incomplete()),
         }
         let found = route.local.read(watch::FOUND);
         if is_lost {
@@ -396,6 +429,7 @@ pub(crate) async fn promote(
     config: &Config,
     replicas: &mut [Replica],
     confirmed: Permissions,
+    stop_servers: Option<StopServers<'_>>,
     done: &mut (dyn FnMut(&Receipt) -> Result<()> + Send),
 ) -> Result<()> {
     let begun = Instant::now();
@@ -424,8 +458,8 @@ pub(crate) async fn promote(
     try_join_all(used.into_iter().map(|pipeline| Box::pin(source::refuse_changed(&config, pipeline)))).await?;
     let all = async {
         stop_others(&config).await?;
-        let has_run = Box::pin(bring_up_to_date(&config, &mut open, confirmed)).await?;
-        Box::pin(seal(&config, open, has_run, begun, done)).await
+        let has_run = Box::pin(bring_up_to_date(&config, &mut open, confirmed, stop_servers)).await?;
+        Box::pin(seal(&config, open, has_run && stop_servers.is_none(), begun, done)).await
     };
     all.await.map_err(|error: Error| {
         error.during("finish the promotion (run `promote` again, or keep copying with `driftless run`)")
@@ -433,7 +467,12 @@ pub(crate) async fn promote(
 }
 
 /// Gives each replica its last changes, or its earlier state. Returns whether any has changed.
-async fn bring_up_to_date(config: &Config, replicas: &mut [&mut Replica], confirmed: Permissions) -> Result<bool> {
+async fn bring_up_to_date(
+    config: &Config,
+    replicas: &mut [&mut Replica],
+    confirmed: Permissions,
+    stop_servers: Option<StopServers<'_>>,
+) -> Result<bool> {
     let mut has_changed = replicas.iter().any(|replica| replica.earlier.is_some());
     // LIMIT: the last changes may trip the brake of each pipeline once.
     let mut trips = config.pipelines.len();
@@ -441,7 +480,7 @@ async fn bring_up_to_date(config: &Config, replicas: &mut [&mut Replica], confir
         for replica in &mut *replicas {
             replica.carry_out(config).await?;
         }
-        let error = match Box::pin(catch_up(config, replicas)).await {
+        let error = match Box::pin(catch_up(config, replicas, stop_servers)).await {
             Err(error) if trips > 0 => error,
             has_run => return Ok(has_run? || has_changed),
         };

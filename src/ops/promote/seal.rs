@@ -36,7 +36,7 @@ pub(super) async fn seal(
     done: &mut (dyn FnMut(&Receipt) -> Result<()> + Send),
 ) -> Result<()> {
     let mut all = Vec::new();
-    for Replica { slices, receipt, .. } in replicas {
+    for Replica { slices, receipt, own_epoch, .. } in replicas {
         // While these live, no other process of this machine can write to the replica.
         let mut owned = Vec::new();
         for pipeline in &*slices {
@@ -48,7 +48,7 @@ pub(super) async fn seal(
         let mut fenced = vec![None; owned.len()];
         match promotion::read(&owned[0].0).await? {
             Some(promotion) => *receipt = receipt.promoted_earlier(&promotion),
-            None => fenced = fence_and_check(&owned, has_run, receipt).await?,
+            None => fenced = fence_and_check(&owned, *own_epoch, has_run, receipt).await?,
         }
         failpoint::reach("promote-fenced");
         all.push((owned, receipt, fenced));
@@ -83,33 +83,38 @@ pub(super) async fn seal(
 /// Returns the record of each pipeline.
 async fn fence_and_check(
     owned: &[(Route, Ownership)],
+    own_epoch: Option<u64>,
     has_run: bool,
     receipt: &mut Receipt,
 ) -> Result<Vec<Option<PipelineRecord>>> {
     let (name, route) = (&receipt.pipeline, &owned[0].0);
-    let records = try_join_all(owned.iter().map(|(route, ownership)| fence(route, ownership.owner()))).await?;
+    let records =
+        try_join_all(owned.iter().map(|(route, ownership)| fence(route, ownership.owner(), own_epoch))).await?;
     for record in records.iter().flatten() {
-        if !status::is_copied_once(record) && !was_consistent(&record.frontier()) {
+        let is_forced = !receipt.replica_errors.is_empty() && status::resyncs_by_passes(record);
+        if !is_forced && !status::is_copied_once(record) && !was_consistent(&record.frontier()) {
             // The source came back in the meantime, and a resync has begun.
             return Err(Error::transient(format!(
-                "{name}: a resync is correcting the replica; wait until it is complete"
+                "{name}: a resync is correcting the replica; wait until it is complete, or use `--at TIME` with a time \
+                 from `driftless history`"
             )));
         }
     }
     let Some(guard) = route.guard().filter(|_| route.is_cluster()) else { return Ok(records) };
-    receipt.contents = if has_run {
-        contents(route).await?
-    } else {
+    let contents = async {
+        if has_run {
+            return contents(route).await;
+        }
         let Contents { items, classes, .. } = receipt.contents.clone();
-        Contents { items, classes, ..cluster::read_authorities(&*route.whole_sink, &*route.codecs[1]).await? }
+        Ok(Contents { items, classes, ..cluster::read_authorities(&*route.whole_sink, &*route.codecs[1]).await? })
     };
+    (receipt.contents, receipt.heartbeats) = tokio::try_join!(contents, guard.sink_servers())?;
     if let Some(why) = receipt.contents.refusals().first() {
         return Err(Error::config(format!(
             "{name}: after the source's last changes, {why}; with a journal, `driftless promote --at` brings back an \
              earlier state"
         )));
     }
-    receipt.heartbeats = guard.sink_servers().await?;
     Ok(records)
 }
 
@@ -122,7 +127,7 @@ pub(crate) async fn release(route: &Route, owner: &Owner) -> Result<()> {
 /// The same, without another claim if the caller has just `fenced` the pipeline.
 async fn release_fenced(route: &Route, owner: &Owner, mut fenced: Option<PipelineRecord>) -> Result<()> {
     loop {
-        let record = if fenced.is_some() { fenced.take() } else { fence(route, owner).await? };
+        let record = if fenced.is_some() { fenced.take() } else { fence(route, owner, None).await? };
         let Some(record) = record else { break };
         failpoint::reach("promote-releasing");
         match route.sink.sink.forget(&route.id, &record).await {
@@ -154,11 +159,14 @@ pub(crate) async fn drop_slot(config: &Config, route: &Route, is_lost: bool) -> 
 }
 
 /// Claims every lane of a pipeline, so that no earlier process can commit any more. Returns the pipeline's record, or
-/// `None` if there is none.
-async fn fence(route: &Route, owner: &Owner) -> Result<Option<PipelineRecord>> {
+/// `None` if there is none. No new claim is needed if the last one has `own_epoch`, under which this process has run.
+async fn fence(route: &Route, owner: &Owner, own_epoch: Option<u64>) -> Result<Option<PipelineRecord>> {
     let (sink, id) = (&route.sink.sink, &route.id);
     for _ in 0..TRIES {
         let Some(record) = sink.inspect(id).await? else { return Ok(None) };
+        if record.owner == *owner && record.lanes.iter().all(|lane| Some(lane.epoch) == own_epoch) {
+            return Ok(Some(record));
+        }
         let claimed = async {
             for claim in owner::claims(id, &record, owner) {
                 drop(sink.claim(&claim).await?);

@@ -36,9 +36,9 @@ impl Probed {
 
 /// Returns the worst state among the sources of `slices`. If the operator has declared the source lost, the answer is
 /// only news, and may take no longer than a silent source does.
-pub(super) async fn probe(config: &Config, slices: &[Pipeline], source_lost: bool) -> Result<Probed> {
+pub(super) async fn probe(config: &Config, slices: &[Pipeline], source_lost: bool, watches: bool) -> Result<Probed> {
     let one =
-        |pipeline| async move { Result::Ok(ask(config, &Route::open(config, pipeline)?, source_lost, true).await) };
+        |pipeline| async move { Result::Ok(ask(config, &Route::open(config, pipeline)?, source_lost, watches).await) };
     let all = try_join_all(slices.iter().map(one)).await?;
     let has_topic = all.iter().all(|one| one.has_topic);
     Ok(Probed { has_topic, ..all.into_iter().max_by_key(|one| one.state).unwrap_or_default() })
@@ -49,6 +49,19 @@ pub(super) async fn refuse_changed(config: &Config, pipeline: &Pipeline) -> Resu
     let found = ask(config, &Route::open(config, pipeline)?, false, false).await;
     let fact = objection(found.state, found.detail.as_deref());
     admit(&format!("promote {}", pipeline.name), fact, Permissions::default())
+}
+
+/// Like [`refuse_changed`], beside a running pipeline, which notices a silent source.
+pub(super) async fn refuse_harmed(config: &Config, route: &Route) -> Result<()> {
+    let fact = harm(config, route).await?.and_then(|(state, detail)| objection(state, detail.as_deref()));
+    admit(&format!("promote {}", route.id), fact, Permissions::default())
+}
+
+/// Watches a source, and returns whether nothing writes there. Fails if it can no longer be trusted.
+pub(super) async fn is_quiet(config: &Config, route: &Route) -> Result<bool> {
+    let found = ask(config, route, false, true).await;
+    let fact = objection(found.state, found.detail.as_deref()).filter(|_| found.state != Source::Written);
+    admit(&format!("promote {}", route.id), fact, Permissions::default()).map(|()| found.state == Source::Healthy)
 }
 
 /// Returns what speaks against a promotion that uses a source in this state.

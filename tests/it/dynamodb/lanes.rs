@@ -146,3 +146,18 @@ fn a_stream_keeps_its_lane_count_with_lanes_auto() {
         assert_eq!(source.dump(now_us()), sink.dump(now_us()));
     }
 }
+
+#[test]
+fn lanes_share_the_write_units_of_a_partition() {
+    let (site, server) = (Site::new("dynamodb-budget", ""), simulated(&json!({"write_units_per_second": 1000})));
+    let (source, sink) =
+        (Side::sqlite(&site.folder().join("src"), Some(&items(2_500))), Side::dynamo(server, "budget", None));
+    site.configure(&format!("src: {}\ndst: {}\nlanes: 8\n", source.yaml(), sink.yaml()));
+    let cost = site.run("check", &[]).stdout;
+    site.done("clone", &[]);
+    source.assert_in(&sink);
+    let calls = &server.service.simulate("world", &json!({}))["calls"]["TransactWriteItems"];
+    figure("12.6", "dynamodb-budget", format!("{calls}"));
+    assert!(calls["refused"].as_u64().unwrap() <= 16, "{calls}");
+    assert!(cost.contains("the replica costs about $"), "{cost}");
+}

@@ -2,10 +2,11 @@
 
 mod access;
 mod copying;
+mod crowded;
 mod faults;
 mod iam;
-mod known_faults;
 mod lanes;
+mod quiet;
 mod raw;
 mod replaced;
 mod stream;

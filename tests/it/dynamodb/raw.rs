@@ -209,3 +209,25 @@ fn deletion_protection_and_throughput_limits_are_copied() {
         "transactional writes take twice the units: {copy}"
     );
 }
+
+/// A row's position counts the rows before it. So if the source loses rows, a resumed scan gives other rows the
+/// positions that one lane has passed.
+#[test]
+fn a_lane_that_was_ahead_drops_no_row_of_a_resumed_scan() {
+    let (server, from, to) = (simulated(&json!({})), name("rows"), name("rows"));
+    server.teleport(&from);
+    let row = |n: u32| json!({"HashKey": {"S": n.to_string()}, "FullPath": {"S": "a"}});
+    put_at(server, &from, &(0..100).map(row).collect::<Vec<_>>());
+    let (site, records) = (site_at(server, "uneven", &from, &to), format!("{to}_driftless"));
+    site.spawn_until(site.command("clone", &[]), "snapshot-page", 1).kill();
+    let mut lanes = server.items(&records);
+    lanes.retain(|item| item["Record"]["S"].as_str().unwrap().starts_with("lane/"));
+    assert_eq!(lanes.len(), 4);
+    let known = json!(server.items(&records)).to_string();
+    let ranges: Vec<_> = known.split('"').filter(|name| name.starts_with("!clone/1/segment/")).collect();
+    assert!(!ranges.is_empty(), "{known}");
+    ranges.iter().for_each(|range| lanes[0]["Ahead"]["M"][range] = json!({"S": "@0000000000000500key"}));
+    put_at(server, &records, &lanes[..1]);
+    site.done("clone", &[]);
+    assert_eq!(sorted_at(server, &from), sorted_at(server, &to));
+}

@@ -103,6 +103,8 @@ pub struct Capacity {
     pub largest: Largest,
     /// Set if the destination charges for each write.
     pub write_units: Option<WriteUnits>,
+    /// What one write unit a second then costs in a month, in US dollars.
+    pub unit_price: Option<f64>,
 }
 
 /// Whether two sides are replicas of each other, so that the backend itself copies every write from one to the other.

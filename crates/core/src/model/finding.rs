@@ -10,6 +10,8 @@ use crate::error::Error;
 pub enum Level {
     /// Only information.
     Note,
+    /// Information that everyone wants, such as the cost.
+    Info,
     /// Works today, but will cause trouble.
     Warning,
     /// Does not work.
@@ -56,6 +58,11 @@ impl Finding {
     /// Creates a finding that is only information.
     pub fn note(what: impl Into<String>) -> Self {
         Self::new(Level::Note, what, "")
+    }
+
+    /// Creates a finding with information that everyone wants.
+    pub fn info(what: impl Into<String>) -> Self {
+        Self::new(Level::Info, what, "")
     }
 
     /// Creates a finding about a setting or state that works today, but will cause trouble.

@@ -157,7 +157,7 @@ impl Streams {
     ///
     /// # Errors
     /// PositionLost if the records after the position are gone.
-    pub(crate) async fn prove(&self, stream: &str, shard: &str, offset: &Offset) -> Result<String> {
+    pub(crate) async fn prove(&self, stream: &str, shard: &str, offset: Option<&Offset>) -> Result<String> {
         let should_retry = |answer: &Result<String, ReadError>| {
             matches!(answer, Err(ReadError::Throttled | ReadError::Transient(_) | ReadError::Expired))
         };
@@ -166,18 +166,24 @@ impl Streams {
         answer.await.map_err(|failure| failure.error("start to read a shard"))
     }
 
-    /// Returns an iterator after `offset`. Does not retry.
+    /// Returns an iterator after `offset`, or without one after the shard's newest record. Does not retry.
     ///
     /// # Errors
     /// See [`ReadError`].
-    pub(crate) async fn iterator(&self, stream: &str, shard: &str, offset: &Offset) -> Result<String, ReadError> {
+    pub(crate) async fn iterator(
+        &self,
+        stream: &str,
+        shard: &str,
+        offset: Option<&Offset>,
+    ) -> Result<String, ReadError> {
         let attempt = || format!("start to read shard {shard}");
         let transient = |why: &str| ReadError::Transient(Error::transient(why).during(attempt()));
         let client = self.access.streams().await.map_err(ReadError::of)?;
         let asked = client.get_shard_iterator().stream_arn(stream).shard_id(shard);
-        let number = offset.number();
+        let number = offset.and_then(Offset::number);
         let asked = match &number {
             Some(number) => asked.shard_iterator_type(ShardIteratorType::AfterSequenceNumber).sequence_number(number),
+            None if offset.is_none() => asked.shard_iterator_type(ShardIteratorType::Latest),
             None => asked.shard_iterator_type(ShardIteratorType::TrimHorizon),
         };
         let answer = match asked.send().await {
@@ -187,7 +193,7 @@ impl Streams {
                 return Err(ReadError::Lost(lost(&attempt(), "the shard does not have the checkpoint's record")));
             }
             // DynamoDB has just listed the shard, so it exists. It may take a moment until the shard can be read.
-            Err(error) if cause(&error) == Cause::Missing && offset.is_begin() => {
+            Err(error) if cause(&error) == Cause::Missing && number.is_none() => {
                 return Err(transient("the shard is listed, but not readable yet"));
             }
             Err(error) => return Err(self.translate(&attempt(), &error)),

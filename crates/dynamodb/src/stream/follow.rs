@@ -6,6 +6,8 @@
 //! task lists the shards when the stream is opened and when a shard ends. A new shard may appear late, so the task
 //! repeats each such listing a few times.
 
+mod listing;
+
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -14,6 +16,7 @@ use std::time::Duration;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Batch, Checkpoint, Position};
 use driftless_core::pool::Pool;
+use driftless_core::source::{Evidence, Feed, Way};
 use driftless_core::telemetry::names;
 use futures_util::future::BoxFuture;
 use metrics::gauge;
@@ -23,15 +26,19 @@ use tokio::time::{Instant, sleep_until};
 
 use super::api::{Listing, Page, ReadError, Streams, lost};
 use super::fill::Filler;
-use super::head::{EmptyPages, PageTimes, PendingHead};
+use super::head::{EmptyPages, PageTimes, PendingHead, Reach};
 use super::lineage::Lineage;
 use super::offset::{
     Offset, {self},
 };
-use super::open::{Opened, STALE, refuse_if_trimmed, stream_arn};
+use super::open::{Opened, refuse_if_trimmed};
 use super::pages::{Answer, Pages};
+use super::record;
 use super::schedule::{PageSize, Schedule};
 use super::shared::{HeadRequest, StreamState};
+use crate::clock::local_time;
+use crate::options::{Changes, Options, SHARED_UNITS};
+use crate::{Access, DynamoStore, cost};
 
 /// After a page with this many records, the shard's next page is requested as soon as the configured pause allows.
 const PLENTY: usize = 100;
@@ -69,6 +76,9 @@ struct ShardReader {
     throttled: Option<Instant>,
     /// Counts the empty pages since the shard's last record.
     empty_pages: EmptyPages,
+    reach: Reach,
+    /// Whether the iterator descends from one of [`Opened::latest`].
+    is_exact: bool,
     /// Everything that was written to the shard before this second has been read.
     seen: i64,
 }
@@ -102,6 +112,12 @@ pub(super) struct Follower {
     head_requests: mpsc::UnboundedReceiver<HeadRequest>,
     pending_heads: Vec<(PendingHead, oneshot::Sender<Checkpoint>)>,
     iterators: BTreeMap<String, String>,
+    latest: BTreeMap<String, String>,
+    /// The running request for the auth servers, and when the next one is due.
+    finding_servers: Option<BoxFuture<'static, ()>>,
+    find_servers_at: Instant,
+    /// What the last head rested on.
+    evidence: Evidence,
     /// See [`Opened::created`].
     created: Option<i64>,
     settle: Duration,
@@ -116,11 +132,13 @@ impl Follower {
         head_requests: mpsc::UnboundedReceiver<HeadRequest>,
         out: mpsc::Sender<Result<Batch>>,
     ) -> Self {
-        let Opened { arn, created, keys, table, lineage, iterators } = opened;
+        let Opened { arn, created, keys, table, lineage, iterators, latest } = opened;
         let settle = streams.access().options().stream_settle;
+        // These lookups cover two minutes of writes at most. Behind a slow snapshot, they would hold up the stream.
+        let lookups = Access::new(&Options { read_limit: Some(SHARED_UNITS), ..streams.access().options().clone() });
         Self {
             pages: Pages::new(streams, &arn, pool.count() * pool.batch_bytes()),
-            filler: Filler { pool: pool.clone(), out, arn, keys, table },
+            filler: Filler { pool: pool.clone(), out, store: DynamoStore::new(&lookups), arn, keys, table },
             streams: streams.clone(),
             shared: Arc::clone(shared),
             lineage,
@@ -133,6 +151,10 @@ impl Follower {
             head_requests,
             pending_heads: Vec::new(),
             iterators,
+            latest,
+            finding_servers: None,
+            find_servers_at: Instant::now() + streams.access().options().timing.periods.guard,
+            evidence: Evidence::Unconfirmed,
             created,
             settle,
         }
@@ -160,6 +182,7 @@ impl Follower {
         loop {
             self.begin_shards().await?;
             self.answer_heads();
+            self.mind_servers()?;
             self.ask_pages();
             self.list_if_due();
             let due = self.due();
@@ -176,10 +199,35 @@ impl Follower {
                     let (listing, is_on) = listed?;
                     self.listed(listing, is_on).await?;
                 }
+                () = wait(&mut self.finding_servers) => self.finding_servers = None,
                 Some(answer) = self.pages.next() => self.answered(answer?).await?,
                 () = sleep_until(due) => {}
             }
         }
+    }
+
+    /// Looks for auth servers if that is due. Fails if they leave no room, and driftless may compare instead.
+    fn mind_servers(&mut self) -> Result<()> {
+        let (options, now) = (self.streams.access().options(), Instant::now());
+        // The stream shows a server sooner, but not while the reader is behind or refused.
+        if self.finding_servers.is_none() && now >= self.find_servers_at {
+            self.find_servers_at = now + options.timing.periods.guard;
+            let shared = Arc::clone(&self.shared);
+            self.finding_servers = Some(Box::pin(async move { drop(shared.find_servers().await) }));
+        }
+        if options.changes == Changes::Auto && self.shared.readers.lock().has_no_room() {
+            let why = "two auth servers read its stream, and AWS refuses a third reader";
+            return Err(lost(&format!("follow table {}", options.table), why));
+        }
+        Ok(())
+    }
+
+    fn report_feed(&self) {
+        let (others, now) = (self.shared.readers.lock(), Instant::now());
+        let way = others.paused_until(now).map_or(Way::Stream, |_| Way::Paused);
+        let (options, may_pause) = (self.streams.access().options(), others.is_wary(now) || way == Way::Paused);
+        let usual = cost::stream(options, self.readers.len(), others.is_crowded(), may_pause);
+        *self.shared.feed.lock() = Some(Feed { way, evidence: self.evidence, ..usual });
     }
 
     /// Sends the first position of each late shard (see [`Lineage::late`]). Then begins to read the shards that are
@@ -197,16 +245,34 @@ impl Follower {
         let options = self.streams.access().options();
         let (least, quiet) = (options.reader_pause, options.timing.periods.quiet_shard);
         for (id, offset) in ready {
-            let (iterator, seen) = (self.iterators.remove(&id), offset.seen());
+            let (latest, proven, seen) = (self.latest.remove(&id), self.iterators.remove(&id), offset.seen());
+            let is_exact = latest.is_some();
             // A shard without an iterator was not ready when the stream was opened. Its parent has just ended, so the
-            // shard has no records from before `seen`.
+            // shard has no records from before `seen`. The auth servers are about to move there, too.
+            let is_resumed = proven.is_some() && !is_exact;
+            if proven.is_none() {
+                self.shared.readers.lock().give_way(Instant::now());
+            }
             let empty_pages =
-                if iterator.is_some() { EmptyPages::after(&offset, self.created) } else { EmptyPages::since(seen) };
+                if is_resumed { EmptyPages::after(&offset, self.created) } else { EmptyPages::since(seen) };
+            let reach = if is_exact { Reach(seen) } else { Reach::after(&offset, &id, self.created) };
+            let iterator = latest.or(proven);
             let schedule = Schedule::new(Instant::now(), least, quiet);
             let (is_asked, failures, throttled) = (false, 0, None);
             self.readers.insert(
                 id,
-                ShardReader { offset, iterator, schedule, is_asked, failures, throttled, empty_pages, seen },
+                ShardReader {
+                    offset,
+                    iterator,
+                    schedule,
+                    is_asked,
+                    failures,
+                    throttled,
+                    empty_pages,
+                    reach,
+                    is_exact,
+                    seen,
+                },
             );
             self.report_readers();
         }
@@ -247,7 +313,8 @@ impl Follower {
     fn page_due(&self, shard: &str, reader: &ShardReader) -> Instant {
         let waits = self.pending_heads.iter().map(|(pending, _)| pending).filter(|pending| !pending.has_passed(shard));
         let since = waits.map(PendingHead::from).min();
-        since.map_or(reader.schedule.due(), |since| reader.schedule.due_for(since))
+        let due = since.map_or(reader.schedule.due(), |since| reader.schedule.due_for(since));
+        self.shared.readers.lock().paused_until(due).unwrap_or(due)
     }
 
     /// Returns when the task has to act next.
@@ -257,7 +324,8 @@ impl Follower {
         let pages = pages.map(|(id, reader)| self.page_due(id, reader));
         let look = self.list_at.filter(|_| self.next_listing.is_none());
         let far = Instant::now() + Duration::from_secs(60);
-        pages.chain(look).chain([far]).min().unwrap_or(far)
+        let servers = self.finding_servers.is_none().then_some(self.find_servers_at);
+        pages.chain(look).chain(servers).chain([far]).min().unwrap_or(far)
     }
 
     async fn answered(&mut self, answer: Answer) -> Result<()> {
@@ -265,6 +333,7 @@ impl Follower {
         let now = Instant::now();
         let Some(reader) = self.readers.get_mut(&shard) else { return Ok(()) };
         reader.is_asked = false;
+        reader.schedule.least = self.streams.access().options().shard_pause(self.shared.readers.lock().is_crowded());
         let page = match page {
             Ok(page) => page,
             Err(ReadError::Expired) => {
@@ -275,6 +344,7 @@ impl Follower {
                     return Err(Error::transient(what).during(format!("follow shard {shard}")));
                 }
                 reader.empty_pages = EmptyPages::after(&reader.offset, self.created);
+                (reader.reach, reader.is_exact) = (Reach::after(&reader.offset, &shard, self.created), false);
                 reader.schedule.renewed(now);
                 return Ok(());
             }
@@ -292,6 +362,7 @@ impl Follower {
                 }
                 reader.iterator = iterator;
                 reader.schedule.throttled(now);
+                self.shared.readers.lock().refused(now);
                 return Ok(());
             }
             Err(ReadError::Transient(error)) => {
@@ -306,6 +377,14 @@ impl Follower {
             Err(ReadError::Lost(error) | ReadError::Permanent(error)) => return Err(error),
         };
         reader.failures = 0;
+        self.shared.readers.lock().served(now);
+        let has_key = |prefix: &[u8]| page.records.iter().any(|one| record::is_under(one, prefix));
+        if self.streams.access().options().heartbeat_prefix.is_some_and(has_key) {
+            self.find_servers_at = now;
+        }
+        if matches!(self.shared.start_lock.get(), Some(Some(lock)) if has_key(lock.as_bytes())) {
+            self.shared.readers.lock().starting(now);
+        }
         if reader.throttled.take().is_some_and(|since| now >= since + REPORT_THROTTLING) {
             self.shared.set_problem(None);
         }
@@ -324,8 +403,10 @@ impl Follower {
         let quiet = if count == 0 { reader.empty_pages.page(asked, page.second) } else { None };
         let (quiet, is_last) = (quiet.filter(|_| page.next.is_some()), page.next.is_none());
         reader.iterator = page.next;
+        let second = page.second.unwrap_or_else(local_time);
+        let is_current = count == 0 && reader.reach.page(None, second, reader.schedule.least);
         let size = match count {
-            0 if reader.empty_pages.is_enough(page.second) => PageSize::Nothing,
+            0 if is_current && reader.empty_pages.is_enough(page.second) => PageSize::Nothing,
             0 | PLENTY.. => PageSize::Plenty,
             _ => PageSize::Some,
         };
@@ -339,8 +420,11 @@ impl Follower {
             // this page is sent.
             yield_now().await;
         }
-        reader.offset = self.filler.records(shard, &reader.offset, page.records).await?;
+        reader.offset = self.filler.records(shard, &reader.offset, reader.is_exact, page.records).await?;
         let newest = (count > 0).then(|| reader.offset.seen());
+        if newest.is_some() {
+            reader.reach.page(newest, second, reader.schedule.least);
+        }
         reader.empty_pages = newest.map_or(reader.empty_pages, EmptyPages::since);
         reader.seen = reader.seen.max(newest.map_or(0, |newest| newest - MAX_SKEW));
         if let (Some(second), Some(_)) = (page.second, quiet) {
@@ -348,12 +432,12 @@ impl Follower {
             reader.seen = reader.seen.max(second - settle - MAX_SKEW);
         }
         if reader.offset.is_begin() && reader.seen - reader.offset.seen() >= IDLE_UPDATE {
-            let fresh = Offset::begin(reader.seen);
+            let fresh = Offset::begin(reader.seen).with_snapshot(reader.offset.snapshot());
             self.filler.resume_at(shard, reader.offset.position(), fresh.position()).await?;
             reader.offset = fresh;
         }
         self.lineage.moved(shard, &reader.offset);
-        let times = PageTimes { asked, second: page.second, newest, quiet };
+        let times = PageTimes { asked, second: page.second, newest, quiet, is_current };
         for (pending, _) in &mut self.pending_heads {
             pending.page(shard, &times);
         }
@@ -369,91 +453,15 @@ impl Follower {
         Ok(())
     }
 
-    /// Requests a listing of the shards if one is due.
-    fn list_if_due(&mut self) {
-        if self.next_listing.is_some() || self.list_at.is_none_or(|at| at > Instant::now()) {
-            return;
-        }
-        self.list_at = None;
-        let (streams, arn) = (self.streams.clone(), self.filler.arn.clone());
-        // If a shard still has no children, the stream may have been turned off. So look at the table, too.
-        let is_odd = self.drained.values().any(|drained| drained.child_listed.is_none() && drained.listings >= 2);
-        self.next_listing = Some(Box::pin(async move {
-            let is_on = !is_odd || stream_arn(streams.access(), true).await? == arn;
-            Ok((streams.list(&arn).await?, is_on))
-        }));
-    }
-
-    /// Processes a listing of the shards. When a listing first shows a child of a fully read shard, more children may
-    /// still appear. So the task sends that shard's end only after another listing, at least `stream_settle` later.
-    async fn listed(&mut self, listing: Listing, is_on: bool) -> Result<()> {
-        let (asked, now) = (listing.asked, Instant::now());
-        let attempt = format!("follow table {}", self.streams.access().table());
-        let long = i64::try_from(self.settle.as_millis()).unwrap_or(i64::MAX / 2).saturating_mul(FORGET_AFTER) / 1000;
-        let gap = self.lineage.listed(&listing.shards, listing.second).err().map(|gap| gap.0);
-        self.lineage.forget_old_ends(listing.second, long);
-        match (gap, self.gap_since) {
-            (None, _) => self.gap_since = None,
-            (Some(gap), Some(since)) if asked >= since + self.settle * STALE => return Err(lost(&attempt, &gap)),
-            (Some(_), Some(_)) => {}
-            (Some(_), None) => self.gap_since = Some(asked),
-        }
-        let mut again = self.gap_since.map(|_| now + self.settle);
-        for shard in self.drained.keys().cloned().collect::<Vec<_>>() {
-            let children = self.lineage.children(&shard);
-            let Some(drained) = self.drained.get_mut(&shard) else { continue };
-            let due = match (children.is_empty(), drained.child_listed) {
-                (true, _) if drained.listings > 2 && !is_on => {
-                    return Err(lost(&attempt, "the stream was turned off, or the table was deleted"));
-                }
-                (true, _) => {
-                    drained.listings += 1;
-                    now + (LISTING_PAUSES.0 * drained.listings).min(LISTING_PAUSES.1)
-                }
-                (false, Some(first)) if asked >= first + self.settle => {
-                    self.finish(&shard, children).await?;
-                    continue;
-                }
-                (false, Some(first)) => first + self.settle,
-                (false, None) if asked >= drained.at => {
-                    drained.child_listed = Some(asked);
-                    asked + self.settle
-                }
-                (false, None) => now,
-            };
-            again = Some(again.map_or(due, |again| again.min(due)));
-        }
-        if again.is_none() && self.relistings < RELISTINGS {
-            again = Some(now + self.settle * (RELIST_AFTER << self.relistings));
-            self.relistings += 1;
-        }
-        self.list_at = self.list_at.into_iter().chain(again).min();
-        Ok(())
-    }
-
-    /// Sends the first positions of a shard's children, and then the shard's end.
-    async fn finish(&mut self, shard: &str, children: Vec<String>) -> Result<()> {
-        let Some(drained) = self.drained.remove(shard) else { return Ok(()) };
-        self.relistings = 0;
-        let is_new = |child: &String| self.lineage.is_found(child);
-        for child in children.into_iter().filter(is_new).collect::<Vec<_>>() {
-            self.announce(&child, Offset::begin(drained.seen)).await?;
-            for (pending, _) in &mut self.pending_heads {
-                pending.follows(&child, shard);
-            }
-        }
-        self.filler.resume_at(shard, drained.offset.position(), Position::End).await?;
-        self.lineage.end(shard, drained.seen);
-        tracing::debug!(shard, "a shard has ended");
-        Ok(())
-    }
-
     /// Answers each request for the head once the reader has read all records that existed at the time of the request.
     fn answer_heads(&mut self) {
         self.pending_heads.retain(|(_, answer)| !answer.is_closed());
         let shards: Vec<&str> = self.lineage.open_shards().map(|(id, _)| id).collect();
         let is_ready = |pending: &PendingHead| shards.iter().all(|shard| pending.has_passed(shard));
-        for (_, answer) in self.pending_heads.extract_if(.., |(pending, _)| is_ready(pending)) {
+        let ready: Vec<_> = self.pending_heads.extract_if(.., |(pending, _)| is_ready(pending)).collect();
+        self.evidence = ready.last().map_or(self.evidence, |(pending, _)| pending.evidence);
+        self.report_feed();
+        for (_, answer) in ready {
             let open = self.lineage.open_shards().map(|(id, at)| (id, at.position()));
             let all = self.lineage.ended().map(|id| (id, Position::End)).chain(open);
             let head = all.map(|(id, at)| (offset::partition(&self.filler.arn, id), at)).collect();

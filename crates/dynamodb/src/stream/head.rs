@@ -3,7 +3,7 @@
 //!
 //! DynamoDB does not report where an open shard ends. It also allows only two readers per shard, so driftless cannot
 //! start an extra reader to look for the end. Instead, the running reader finds the head. The reader has *passed* a
-//! shard when it has read all records that existed at the time of the request. Either of two observations proves that:
+//! shard when it has read all records that existed at the time of the request. It concludes that from either of these:
 //! - The last two pages were empty, and both were requested at least `stream_settle` after the request for the head. By
 //!   then, all older records were readable.
 //! - The reader has read a record that is newer than the request, by the service's own clock. This is the usual case
@@ -12,11 +12,12 @@
 //! If a shard has ended, the reader must pass its children instead.
 //!
 //! DynamoDB also returns empty pages for idle periods in the middle of a shard. So the older the last record is, the
-//! more empty pages in a row are required.
+//! more empty pages in a row are required. That is a guess, so each head comes with its [`Evidence`].
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use driftless_core::source::Evidence;
 use tokio::time::Instant;
 
 use super::offset::Offset;
@@ -31,6 +32,8 @@ pub(crate) struct PendingHead {
     /// DynamoDB's time, in seconds, when it answered the first page that was requested after the request for the head.
     second: Option<i64>,
     passed: BTreeSet<String>,
+    /// The weakest evidence by which a shard was passed.
+    pub evidence: Evidence,
 }
 
 /// The timestamps of one page of records. They show whether the reader has caught up with the shard.
@@ -45,6 +48,33 @@ pub(crate) struct PageTimes {
     /// When the previous page was requested. Set only if the shard is open and seems idle (enough empty pages in a
     /// row).
     pub quiet: Option<Instant>,
+    /// Whether the reader's [`Reach`] is the present.
+    pub is_current: bool,
+}
+
+/// LIMIT: the fewest seconds of a shard that an empty page is taken to cover. AWS documents none.
+const PAGE_SECONDS: i64 = 10;
+
+/// The time up to which a reader has searched its shard, in seconds of the service's clock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Reach(pub i64);
+
+impl Reach {
+    /// Returns the reach of a new iterator after `offset`. The name of a `shard` has the time of its beginning, in
+    /// milliseconds. No shard is older than its stream, which was `created` at that time.
+    pub(crate) fn after(offset: &Offset, shard: &str, created: Option<i64>) -> Self {
+        let began = shard.split('-').nth(1).and_then(|millis| millis.parse::<i64>().ok()).map(|millis| millis / 1000);
+        Self(if offset.is_begin() { began.max(created).unwrap_or(0) } else { offset.seen() })
+    }
+
+    /// Notes a page whose last record, if any, has the time `newest`. Returns whether the reader has reached `now`. One
+    /// that keeps its `pause` between two pages does not fall behind.
+    pub(crate) fn page(&mut self, newest: Option<i64>, now: i64, pause: Duration) -> bool {
+        let searched = (self.0.max(now - 24 * 3600) + PAGE_SECONDS.max(2 * pause.as_secs().cast_signed())).min(now);
+        // The time of a record may be rounded to a minute.
+        self.0 = newest.filter(|newest| searched < now || *newest < now - 60 - PAGE_SECONDS).unwrap_or(searched);
+        self.0 >= now
+    }
 }
 
 /// LIMIT: after this many empty pages in a row, driftless assumes that the shard has no more records. AWS documents no
@@ -97,7 +127,7 @@ impl EmptyPages {
 impl PendingHead {
     /// Starts to track a request for the head, made at the time `asked`. Records take `settle` to become readable.
     pub(crate) fn new(asked: Instant, settle: Duration) -> Self {
-        Self { from: asked + settle, settle, second: None, passed: BTreeSet::new() }
+        Self { from: asked + settle, settle, second: None, passed: BTreeSet::new(), evidence: Evidence::Observed }
     }
 
     /// Returns the time of the request for the head, plus `settle`. By then, all older records are readable. An empty
@@ -116,8 +146,10 @@ impl PendingHead {
         let settle = i64::try_from(self.settle.as_secs()).unwrap_or(i64::MAX).saturating_add(1);
         let is_later =
             self.second.zip(times.newest).is_some_and(|(asked, newest)| newest > asked.saturating_add(settle));
-        if is_quiet || is_later {
-            self.passed.insert(shard.to_owned());
+        let is_new = (is_quiet || is_later) && self.passed.insert(shard.to_owned());
+        if is_new && !is_later {
+            self.evidence =
+                self.evidence.max(if times.is_current { Evidence::Estimated } else { Evidence::Unconfirmed });
         }
     }
 
@@ -142,7 +174,7 @@ mod tests {
     const SETTLE: Duration = Duration::from_secs(2);
 
     fn times(asked: Instant, second: i64, newest: Option<i64>, quiet: Option<Instant>) -> PageTimes {
-        PageTimes { asked, second: Some(second), newest, quiet }
+        PageTimes { asked, second: Some(second), newest, quiet, is_current: true }
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! | `offset` | shards as partitions, and positions in them; pure |
 //! | `lineage` | which shards to read, from where, and what is missing; pure |
 //! | `schedule` | when to poll a shard again; pure |
+//! | `readers` | when to leave a shard to the auth servers; pure |
 //! | `head` | when a request for the head can be answered; pure |
 //! | `record` | converts a record into a change; pure |
 //! | `lenient` | reads a page that the client cannot parse; pure |
@@ -26,6 +27,7 @@ pub(crate) mod lineage;
 pub(crate) mod offset;
 mod open;
 mod pages;
+pub(crate) mod readers;
 pub(crate) mod record;
 pub(crate) mod schedule;
 mod shared;

@@ -11,6 +11,9 @@
 //! Before the first record, the sequence number is zero. Such a position differs from [`Position::Start`], which sorts
 //! before it and means that some lane does not know the shard. DynamoDB keeps records for a day. So driftless can
 //! continue from sequence number zero only if the position's time is less than a day ago.
+//!
+//! DynamoDB tells no sequence number for the end of a shard. So a snapshot position is such a zero, followed by a slash
+//! and the time of the snapshot. Positions keep that time for as long as older records may follow.
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{PartitionId, Position};
@@ -33,13 +36,24 @@ pub(crate) struct Offset {
     /// The sequence number of the last record that was read, padded with zeros.
     number: [u8; DIGITS],
     seen: i64,
+    /// The time of the snapshot position, if records from before it may follow.
+    snapshot: Option<i64>,
 }
 
 impl Offset {
     /// Returns the offset before the first record. `seen` is a Unix time in seconds: the reader has read everything
     /// that was written before that time.
     pub(crate) fn begin(seen: i64) -> Self {
-        Self { number: [b'0'; DIGITS], seen: seen.clamp(0, LATEST) }
+        Self { number: [b'0'; DIGITS], seen: seen.clamp(0, LATEST), snapshot: None }
+    }
+
+    pub(crate) fn with_snapshot(self, snapshot: Option<i64>) -> Self {
+        Self { snapshot, ..self }
+    }
+
+    /// Returns the time of the snapshot position, if records from before it may follow.
+    pub(crate) fn snapshot(&self) -> Option<i64> {
+        self.snapshot
     }
 
     /// Returns the offset after the record with the sequence number `number`. `seen` is the record's creation time, in
@@ -84,7 +98,8 @@ impl Offset {
 
     /// Converts the offset to a position of a checkpoint.
     pub(crate) fn position(&self) -> Position {
-        Position::at(format!("{}/{:0SECONDS$}", self.digits(), self.seen))
+        let snapshot = self.snapshot.map(|second| format!("/{second}")).unwrap_or_default();
+        Position::at(format!("{}/{:0SECONDS$}{snapshot}", self.digits(), self.seen))
     }
 
     /// Parses a position of a checkpoint. Returns `None` for [`Position::Start`], which means that some lane has no
@@ -100,12 +115,14 @@ impl Offset {
         }
         let text = std::str::from_utf8(boundary).map_err(|_| broken())?;
         let (number, seen) = text.split_once('/').ok_or_else(broken)?;
+        let (seen, snapshot) = seen.split_once('/').map_or((seen, None), |(seen, snapshot)| (seen, Some(snapshot)));
+        let snapshot = snapshot.map(str::parse).transpose().map_err(|_| broken())?;
         let are_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
         if seen.len() != SECONDS || !are_digits(number) || !are_digits(seen) {
             return Err(broken());
         }
         let number = number.as_bytes().try_into().map_err(|_| broken())?;
-        Ok(Some(Self { number, seen: seen.parse().map_err(|_| broken())? }))
+        Ok(Some(Self { number, seen: seen.parse().map_err(|_| broken())?, snapshot }))
     }
 }
 

@@ -18,17 +18,18 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, Layout, Position, Table};
 use driftless_core::store::Store as _;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use super::api::{Streams, lost};
+use super::api::{ReadError, Streams, lost};
 use super::lineage::{Lineage, Progress, leaves};
 use super::offset::{
     Offset, {self},
 };
+use super::shared::StreamState;
 use crate::connect::Access;
 use crate::describe::{Described, present};
 use crate::layout::Keys;
-use crate::options::Options;
+use crate::options::{Changes, Options};
 use crate::store::DynamoStore;
 
 /// Seconds for which the service keeps a record.
@@ -52,6 +53,8 @@ pub(super) struct Opened {
     pub(super) lineage: Lineage,
     /// The iterator at which the reader of each shard begins.
     pub(super) iterators: BTreeMap<String, String>,
+    /// Iterators that begin exactly at the snapshot position, if this process has just taken it.
+    pub(super) latest: BTreeMap<String, String>,
 }
 
 /// Returns the ARN of the table's stream. Fails if driftless cannot follow the stream. If the table's stream is off,
@@ -131,13 +134,17 @@ fn no_stream(options: &Options) -> String {
     format!("cannot follow table {}: it has no stream; {}", options.table, advice(options))
 }
 
-/// Returns where a new pipeline begins to read: before the first record of every shard without children. So the
-/// pipeline first replays the changes that these shards already hold. `again` is true if the pipeline has followed a
-/// stream before.
+/// Returns where a new pipeline begins to read: after the newest record of every shard without children. Returns
+/// `None` if auth servers leave no room for driftless, and it may compare instead. `again` is true if the pipeline has
+/// followed a stream before.
 ///
 /// # Errors
 /// As [`stream_arn`].
-pub(crate) async fn snapshot_position(streams: &Streams, again: bool) -> Result<Checkpoint> {
+pub(crate) async fn snapshot_position(
+    streams: &Streams,
+    shared: &StreamState,
+    again: bool,
+) -> Result<Option<Checkpoint>> {
     let (arn, table) = (stream_arn(streams.access(), again).await?, streams.access().table());
     let first = streams.list(&arn).await?;
     if !first.is_on {
@@ -149,8 +156,36 @@ pub(crate) async fn snapshot_position(streams: &Streams, again: bool) -> Result<
     if listing.shards.is_empty() {
         return Err(Error::transient(format!("cannot begin to follow table {table}: its stream has no shard yet")));
     }
-    let begin = Offset::begin(first.second).position();
-    Ok(leaves(&listing.shards).into_iter().map(|id| (offset::partition(&arn, id), begin.clone())).collect())
+    let leaves = leaves(&listing.shards).into_iter().map(|id| (id.to_owned(), None)).collect();
+    let latest = iterators(streams, &arn, leaves).await?;
+    if let Some((shard, iterator)) = latest.first_key_value()
+        && !has_room(streams, shared, shard, iterator).await?
+    {
+        return Ok(None);
+    }
+    let begin = Offset::begin(first.second).with_snapshot(Some(listing.second)).position();
+    let position: Checkpoint = latest.keys().map(|id| (offset::partition(&arn, id), begin.clone())).collect();
+    *shared.latest.lock() = Some((position.clone(), latest));
+    Ok(Some(position))
+}
+
+/// Tries to read a shard beside two auth servers, if there is a choice. That saves a resync right after the snapshot.
+async fn has_room(streams: &Streams, shared: &StreamState, shard: &str, iterator: &str) -> Result<bool> {
+    let options = streams.access().options();
+    if options.changes != Changes::Auto || shared.is_running() {
+        return Ok(true);
+    }
+    shared.find_servers().await?;
+    while shared.readers.lock().is_crowded() {
+        if shared.readers.lock().has_no_room() {
+            return Ok(false);
+        }
+        let Err(ReadError::Throttled) = streams.page(shard, iterator).await else { break };
+        shared.readers.lock().refused(Instant::now());
+        sleep(options.shard_pause(true)).await;
+    }
+    shared.readers.lock().served(Instant::now());
+    Ok(true)
 }
 
 /// Opens the table's stream after the checkpoint `from`.
@@ -187,11 +222,12 @@ pub(super) async fn open(streams: &Streams, from: &Checkpoint) -> Result<Opened>
     for (id, offset) in lineage.open_shards() {
         refuse_if_trimmed(offset, listing.second).map_err(|error| error.during(format!("{attempt}, shard {id}")))?;
     }
-    let iterators = proven_iterators(streams, &arn, &lineage).await?;
+    let ready = lineage.ready().map(|(id, offset)| (id.to_owned(), Some(offset.clone()))).collect();
+    let iterators = iterators(streams, &arn, ready).await?;
     let table = DynamoStore::new(access).tables().await?.into_iter().next();
     let table = table.ok_or_else(|| Error::transient(format!("cannot {attempt}: the table has just been deleted")))?;
     let keys = Keys::of(access.options().layout, &table)?;
-    Ok(Opened { arn, created: listing.created, keys, table, lineage, iterators })
+    Ok(Opened { arn, created: listing.created, keys, table, lineage, iterators, latest: BTreeMap::new() })
 }
 
 /// Fails if DynamoDB may have deleted the first record of a shard before driftless has read it. `second` is the
@@ -203,10 +239,13 @@ pub(super) fn refuse_if_trimmed(offset: &Offset, second: i64) -> Result<()> {
     Ok(())
 }
 
-async fn proven_iterators(streams: &Streams, arn: &str, lineage: &Lineage) -> Result<BTreeMap<String, String>> {
-    let ready: Vec<(String, Offset)> = lineage.ready().map(|(id, offset)| (id.to_owned(), offset.clone())).collect();
-    let prove = |(id, offset): (String, Offset)| async move {
-        let iterator = Box::pin(streams.prove(arn, &id, &offset)).await?;
+async fn iterators(
+    streams: &Streams,
+    arn: &str,
+    ready: Vec<(String, Option<Offset>)>,
+) -> Result<BTreeMap<String, String>> {
+    let prove = |(id, offset): (String, Option<Offset>)| async move {
+        let iterator = Box::pin(streams.prove(arn, &id, offset.as_ref())).await?;
         Ok((id, iterator))
     };
     stream::iter(ready.into_iter().map(prove)).buffer_unordered(AT_ONCE).try_collect().await

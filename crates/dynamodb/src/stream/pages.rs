@@ -59,7 +59,7 @@ impl Pages {
             }
             let iterator = match iterator {
                 Some(iterator) => iterator,
-                None => match streams.iterator(&arn, &shard, &offset).await {
+                None => match streams.iterator(&arn, &shard, Some(&offset)).await {
                     Ok(iterator) => iterator,
                     Err(failure) => return Answer { shard, asked: due, iterator: None, page: Err(failure) },
                 },

@@ -12,7 +12,8 @@ use super::offset::Offset;
 use crate::body::{
     Attributes, DEPTH, {self},
 };
-use crate::layout::Keys;
+use crate::layout::{Keys, TELEPORT};
+use crate::shape::PATH;
 
 /// The bytes to reserve for an encoded item.
 const USUAL_BODY: usize = 2 << 10;
@@ -28,7 +29,8 @@ pub(crate) fn push(record: Record, keys: &Keys, before: &Offset, batch: &mut Bat
     let number = change.sequence_number.ok_or_else(|| broken("it has no sequence number"))?;
     let made = change.approximate_creation_date_time;
     let second = made.as_ref().map_or(before.seen(), |made| made.secs());
-    let offset = Offset::after(&number, second)?;
+    let offset =
+        Offset::after(&number, second)?.with_snapshot(before.snapshot().filter(|snapshot| second <= snapshot + 1));
     if !offset.follows(before) {
         return Err(broken("its sequence number does not follow that of the record before it"));
     }
@@ -56,6 +58,12 @@ pub(crate) fn push(record: Record, keys: &Keys, before: &Offset, batch: &mut Bat
     }
     batch.resume_at(offset.position());
     Ok(offset)
+}
+
+/// Whether `record` is about one of Teleport's items whose key begins with `prefix`.
+pub(crate) fn is_under(record: &Record, prefix: &[u8]) -> bool {
+    let path = record.dynamodb.as_ref().and_then(|change| change.keys.as_ref()?.get(PATH)?.as_s().ok());
+    path.and_then(|path| path.strip_prefix(TELEPORT)).is_some_and(|key| key.as_bytes().starts_with(prefix))
 }
 
 fn micros(seconds: i64, nanos: u32) -> Micros {

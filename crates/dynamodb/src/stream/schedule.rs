@@ -36,7 +36,7 @@ pub(crate) enum PageSize {
 #[derive(Clone, Debug)]
 pub(crate) struct Schedule {
     /// The configured pause between an answer and the next request.
-    least: Duration,
+    pub(super) least: Duration,
     /// The shortest allowed pause after throttling; zero if the service never throttled a request.
     backoff: Duration,
     /// When `backoff` last changed.

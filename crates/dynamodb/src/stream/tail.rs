@@ -19,7 +19,14 @@ pub(crate) async fn open(
     from: &Checkpoint,
     pool: &Pool,
 ) -> Result<TaskTail> {
-    let opened = super::open::open(streams, from).await?;
+    let (mut opened, ()) = tokio::try_join!(biased; super::open::open(streams, from), async {
+        // The reader asks again soon, and the stream's own error says more.
+        drop(shared.find_servers().await);
+        Ok(())
+    })?;
+    if let Some((_, latest)) = shared.latest.lock().take_if(|(position, _)| *position == from.tail()) {
+        opened.latest = latest;
+    }
     let (ask, head_requests) = mpsc::unbounded_channel();
     let (number, at_end) = (shared.begin(ask), Arc::clone(shared));
     let follow = |out| Follower::new(streams, shared, pool, opened, head_requests, out).run();

@@ -3,7 +3,6 @@
 
 mod contracts;
 mod faults;
-mod known_faults;
 mod raw;
 mod reading;
 mod replaced;

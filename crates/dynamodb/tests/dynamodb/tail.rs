@@ -11,7 +11,7 @@ use driftless_core::pool::Pool;
 use driftless_core::source::{Source as _, Tail};
 use driftless_dynamodb::{Access, DynamoSource, Options, Role};
 use driftless_testkit::scale::{figure, full};
-use driftless_testkit::simulated::{Simulated, TABLE};
+use driftless_testkit::simulated::{OtherReader, Simulated, TABLE};
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
@@ -47,9 +47,11 @@ pub struct Reading {
 }
 
 impl Reading {
-    /// Starts at a new pin.
+    /// Starts at a new snapshot position. The clock moves on, so that later records are known to be later.
     pub async fn begin(from: &Simulated) -> Self {
-        Self::begin_as(&options(from)).await
+        let reading = Self::begin_as(&options(from)).await;
+        from.service.advance(2);
+        reading
     }
 
     async fn begin_as(options: &Options) -> Self {
@@ -272,7 +274,7 @@ pub async fn head_is_behind_empty_pages(pages: u64) -> bool {
     head.covers(&reading.ledger)
 }
 
-/// This holds only for short runs: see `known_faults`.
+/// After a longer run, the head is a guess, and says so: see `tests/it/dynamodb/quiet.rs`.
 #[tokio::test(flavor = "multi_thread")]
 async fn data_prepper_6260_a_run_of_few_empty_pages_is_not_the_head() {
     assert!(head_is_behind_empty_pages(12).await, "the head must include the record behind the empty pages");
@@ -473,7 +475,8 @@ async fn a_record_trimmed_before_it_is_read_is_a_gap() {
     lost(&source, ledger).await;
 
     let mut reading = Reading::begin(&source).await;
-    reading.until("/a", "3").await;
+    source.put("/a", b"4", None);
+    reading.until("/a", "4").await;
     script(&source, json!([{"operation": "GetRecords", "times": 1, "fault": "trimmed_data"}]));
     let (fault, said) = reading.fails().await;
     assert_eq!(fault, Fault::PositionLost, "{said}");
@@ -595,34 +598,6 @@ async fn an_expired_item_arrives_as_a_delete() {
     assert_eq!(reading.values("/a"), ["1", "-"]);
 }
 
-/// Another reader of the stream's only shard, such as an auth server.
-pub struct OtherReader<'a> {
-    source: &'a Simulated,
-    iterator: Value,
-}
-
-impl<'a> OtherReader<'a> {
-    pub fn of(source: &'a Simulated) -> Self {
-        let stream = &source.world()["streams"][0];
-        let body =
-            json!({"StreamArn": stream["arn"], "ShardId": stream["shards"][0]["id"], "ShardIteratorType": "LATEST"});
-        Self { source, iterator: source.service.call("GetShardIterator", &body).body["ShardIterator"].take() }
-    }
-
-    /// Requests a page, and returns whether it was served. A refusal ends an auth server's stream and empties its
-    /// caches.
-    pub fn is_served(&mut self) -> bool {
-        let mut said = self.source.service.call("GetRecords", &json!({"ShardIterator": self.iterator}));
-        if said.status == 200 {
-            self.iterator = said.body["NextShardIterator"].take();
-        } else {
-            assert!(said.body["__type"].to_string().contains("LimitExceeded"), "{}", said.body);
-        }
-        said.status == 200
-    }
-}
-
-/// This does not hold for a second auth server: see `known_faults`.
 #[tokio::test(flavor = "multi_thread")]
 async fn teleport_25170_one_auth_server_is_not_throttled_beside_our_reader() {
     // Virtual time runs at real speed, with the service's limits. A slow machine only makes the requests rarer.

@@ -31,6 +31,7 @@ use crate::diff::compare::{self, Difference};
 use crate::diff::lookup::Lookup;
 use crate::diff::merge::{self, Finished, Page};
 use crate::mode::Mode;
+use crate::plan;
 
 /// LIMIT: how many times to check a key that keeps changing. A key that changes every time is counted as unsettled.
 const CHECKS_MAX: u32 = 10;
@@ -426,7 +427,11 @@ async fn frontier_passes(sides: &Sides, head: &Checkpoint) -> Result<bool> {
         if frontier.covers(head) {
             return Ok(true);
         }
-
+        // A resync replaces the partitions of `head`, so the frontier would move for ever without covering it.
+        let generation = |frontier| plan::generation(std::slice::from_ref(frontier));
+        if !seen.is_empty() && generation(&seen) != generation(&frontier) {
+            return Err(Error::transient("cannot compare both sides: a resync has begun; try again when it is done"));
+        }
         let now = sides.clock.now();
         if frontier != seen {
             seen = frontier;

@@ -56,6 +56,7 @@ pub struct Copied {
 pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) -> Result<Copied> {
     let pipeline = claimed.pipeline;
     claimed.set_phase(Phase::Snapshot, Reason::Copying);
+    snapshot::align_lanes(claimed, lanes).await?;
     let newest = plan::newest_clone(lanes);
     let (last, entry) = (WalkId::Clone(newest), WalkId::Clone(newest).id());
     let resumes = newest > 0 && lanes.iter().all(|lane| lane.names(&entry) && *lane.get(&entry) == Position::Start);

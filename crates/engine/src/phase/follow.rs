@@ -225,10 +225,13 @@ impl<'p> SideTasks<'p> {
     fn handle<'a: 'p>(&mut self, claimed: &mut ClaimedLanes<'a>, wakeup: Wakeup) -> Result<Option<Hold>> {
         match wakeup {
             Wakeup::Batch(batch) => {
-                if batch.rows().any(|row| row.op != Op::Delete && !row.table.is_pseudo()) {
-                    claimed.pipeline.status.update(|status| status.writes += 1);
-                }
-                return claimed.dispatcher.changes(batch, claimed.pipeline.clock.wall());
+                let now = claimed.pipeline.clock.wall();
+                let writes = batch.rows().any(|row| row.op != Op::Delete && !row.table.is_pseudo());
+                claimed.pipeline.status.update(|status| {
+                    status.last_write = writes.then_some(now).or(status.last_write);
+                    status.is_compared &= batch.is_empty();
+                });
+                return claimed.dispatcher.changes(claimed.pool.compact(batch), now);
             }
             Wakeup::Noted => {}
             Wakeup::Tables(tables) => {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 use driftless_core::failpoint;
-use driftless_core::model::{Batch, CheckpointEntry, PartitionId, Position, Steps, WalkId};
+use driftless_core::model::{Batch, Checkpoint, CheckpointEntry, PartitionId, Position, Steps, WalkId};
 use driftless_core::pool::Pool;
 use driftless_core::source::Fut;
 use driftless_core::store::{Range, Store};
@@ -32,6 +32,22 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, generation: u64) -> Resu
     let walk = claimed.pipeline.status.get().walk;
     report::loaded(claimed.pipeline.settings.id.as_str(), walk.rows, walk.bytes);
     Ok(())
+}
+
+/// Sets all lanes back to where the slowest one is in each range, if positions of two scans cannot be compared. A lane
+/// that is ahead would otherwise drop rows of the resumed scan that it has never had.
+pub(crate) async fn align_lanes(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) -> Result<()> {
+    let (pipeline, slowest) = (claimed.pipeline, Checkpoint::meet(lanes));
+    let is_uneven = |(name, at): &(&PartitionId, &Position)| {
+        matches!(CheckpointEntry::of(name), Some(CheckpointEntry::Range(..)))
+            && lanes.iter().all(|lane| lane.names(name))
+            && lanes.iter().any(|lane| lane.get(name) != *at)
+    };
+    let upto: Vec<_> = slowest.iter().filter(is_uneven).map(|(name, at)| (name.clone(), at.clone())).collect();
+    if upto.is_empty() || pipeline.source_store.has_stable_positions() {
+        return Ok(());
+    }
+    claimed.edit_checkpoint(&upto.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>(), &upto).await
 }
 
 /// Returns the store to copy from, and whether it is a *frozen view*, which shows the source at one moment. A frozen

@@ -26,7 +26,7 @@ pub(crate) fn sink(settings: &EtcdSettings, pipeline: &PipelineOptions<'_>) -> R
     Ok(SinkEndpoint {
         control: Some(Arc::new(prefix.cluster.clone())),
         part: prefix.cluster.options().prefix.clone(),
-        capacity: Some(Capacity { limit, largest: sink.records().largest(), write_units: None }),
+        capacity: Some(Capacity { limit, largest: sink.records().largest(), write_units: None, unit_price: None }),
         inspector: Arc::new(prefix),
         ..SinkEndpoint::new(place, sink, store)
     })

@@ -50,7 +50,7 @@ use crossbeam_channel::{Receiver, Sender};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, Micros};
 use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Source, Tail};
+use driftless_core::source::{Evidence, Feed, Fut, Source, Tail};
 use driftless_core::timing::Periods;
 use tokio::sync::{Mutex, Notify};
 use tokio::task::JoinHandle;
@@ -177,11 +177,14 @@ impl Relay {
     /// Waits until the journal durably has every change that the source has now.
     ///
     /// # Errors
-    /// If no capture runs, or the source fails.
+    /// If no capture runs, or the source fails or has only guessed its head.
     pub async fn caught_up(&self) -> Result<()> {
         let idle = || Error::transient("cannot catch up with the source: its stream is not open");
         let hub = self.last_hub().clone().filter(|hub| !hub.has_ended()).ok_or_else(idle)?;
         let head = tokio::select! { head = self.source.head() => head?, () = hub.wait_for_end() => return Err(idle()) };
+        if self.source.feed().is_some_and(|feed| feed.evidence == Evidence::Unconfirmed) {
+            return Err(Error::transient("cannot catch up with the source: the end of its stream is not known yet"));
+        }
         if head.is_empty() { Err(idle()) } else { hub.reach(&head).await }
     }
 
@@ -455,5 +458,9 @@ impl Source for Journaled {
 
     fn problem(&self) -> Option<String> {
         self.relay.problem()
+    }
+
+    fn feed(&self) -> Option<Feed> {
+        self.relay.source.feed()
     }
 }

@@ -243,6 +243,11 @@ pub fn of(key: &[u8]) -> Option<Classified> {
     Some(if prefix == USERS { of_user(key, len) } else { Classified { class, len } })
 }
 
+/// Returns the prefixes of the keys of a class.
+pub fn prefixes(class: Class) -> impl Iterator<Item = &'static str> {
+    TABLE.iter().filter(move |(_, of)| *of == class).map(|(prefix, _)| *prefix)
+}
+
 /// Returns whether a key belongs to a certificate authority. A destination that has such a key already holds a cluster.
 pub fn is_authority(key: &[u8]) -> bool {
     of(key).is_some_and(|known| known.class == Class::Authorities)

@@ -48,6 +48,10 @@ const WIDTH: usize = 110;
 const NO_STREAM: &str = "`run` needs a stream on the source table, which Teleport does not turn on; if `check` finds \
                          none, add `manage: { stream: true }` to this pipeline, as `--enable-streams` does";
 
+const HEARTBEATS: &str = "Heartbeats are most of what this replica costs; `driftless check` says how much. The next line \
+                          leaves them out, and keeps servers that were registered by hand. Use it if you can restart \
+                          your agents after a failover, or wait up to ten minutes until they announce themselves.";
+
 /// Returns the configuration, and its warnings.
 pub(super) fn write(plan: &Plan, request: &Request<'_>, enable_streams: bool, files: Vec<PathBuf>) -> Written {
     let mut warnings = plan.not_copied.clone();
@@ -75,6 +79,9 @@ pub(super) fn write(plan: &Plan, request: &Request<'_>, enable_streams: bool, fi
         text += &format!("  - name: {name}\n");
         text.extend(sides(pipeline).map(|(side, keys)| section(side, &keys)));
         text.extend((*part == Part::State).then_some(&*backup));
+        if *part == Part::State && matches!(dst, Store::DynamoDb(_)) {
+            text += &(comment("    ", HEARTBEATS) + "    # drop: [presence]\n");
+        }
         if pipeline.needs_stream() && enable_streams {
             text += "    # Lets `run` turn on the stream of the source table.\n    manage: { stream: true }\n";
         }

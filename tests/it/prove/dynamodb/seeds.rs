@@ -9,8 +9,8 @@
 //! A seed's options never change. Virtual time runs at real speed, and jumps only between writes, where shards end, too.
 //! So a slow machine meets the same stream as a fast one.
 //!
-//! Two of five seeds have empty pages in front of records. driftless can take these for the end of a shard, which
-//! `dynamodb::known_faults` shows. So these seeds check that the copy becomes equal, and the others that it is equal as
+//! Two of five seeds have empty pages in front of records. driftless can take these for the end of a shard, and
+//! calls its lag an estimate. So these seeds check that the copy becomes equal, and the others that it is equal as
 //! soon as driftless says so.
 
 use std::collections::BTreeMap;
@@ -167,8 +167,12 @@ impl Case {
         self.source.service.simulate(how, &json!({"table": TABLE}));
     }
 
+    /// Does not wait until the reader has confirmed its estimate, which takes minutes after a jump of hours.
     fn catch_up(&self) {
-        self.site.until_caught_up(PATIENCE);
+        let fresh = self.site.fresh_head();
+        self.site.until("the replica has caught up", PATIENCE, |status| {
+            status["state"] == "following" && status["lag_seconds"] == 0.0 && status["heads"].as_u64() >= Some(fresh)
+        });
     }
 
     fn run(mut self, total: &Mutex<Total>) {
