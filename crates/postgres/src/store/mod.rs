@@ -254,15 +254,21 @@ impl PgStore {
 
     async fn cut_all(&self, count: usize) -> Result<Vec<Range>> {
         let plans = self.load().await?;
-        let sizes = if count > 1 { self.sizes(&plans).await? } else { Vec::new() };
-        let total: u64 = sizes.iter().sum();
+        let range = |plan: &Plan, bounds: &Bounds| Range {
+            name: bounds.name(&plan.table.name),
+            table: Arc::clone(&plan.table),
+        };
         let mut ranges = Vec::new();
-        for (plan, size) in plans.iter().zip(sizes.into_iter().chain(std::iter::repeat(0))) {
-            let share = (count as u64 * size).div_ceil(total.max(1)).min(size / SMALLEST_RANGE);
-            let share = usize::try_from(share).unwrap_or(1);
-            for bounds in self.cut(plan, size / 8192, share).await? {
-                ranges.push(Range { name: bounds.name(&plan.table.name), table: Arc::clone(&plan.table) });
+        if count > 1 {
+            let sizes = self.sizes(&plans).await?;
+            let total: u64 = sizes.iter().sum();
+            for (plan, size) in plans.iter().zip(sizes) {
+                let share = (count as u64 * size).div_ceil(total.max(1)).min(size / SMALLEST_RANGE);
+                let share = usize::try_from(share).unwrap_or(1);
+                ranges.extend(self.cut(plan, size / 8192, share).await?.iter().map(|bounds| range(plan, bounds)));
             }
+        } else {
+            ranges.extend(plans.iter().map(|plan| range(plan, &Bounds::default())));
         }
         ranges.extend(self.sequences(&plans).await?.map(sequences::range));
         Ok(ranges)
