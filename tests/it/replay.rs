@@ -33,7 +33,8 @@ fn from_place_to_place(past: &Past) {
     past.assert_is(&dst, &past.moments[2]);
     assert!(done["changes"].as_u64() > Some(0), "{done}");
     for (time, low, high) in [("first", at(0), at(1)), ("last", at(1), at(2))] {
-        let time = done[time].as_str().unwrap();
+        let [low, time, high] =
+            [low, done[time].as_str().unwrap(), high].map(|text| text.parse::<jiff::Timestamp>().unwrap());
         assert!((low..=high).contains(&time), "{low} {time} {high}");
     }
     // By position, and then without an end: to the end of the journal.
