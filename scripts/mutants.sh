@@ -14,7 +14,7 @@ target=$(realpath "${CARGO_TARGET_DIR:-target}")
 work=$target/mutants
 rm -rf "$work"
 mkdir -p "$work/tree" "$work/target" "$work/log"
-git ls-files -z --cached --others --exclude-standard | xargs -0 cp -p --parents -t "$work/tree"
+git ls-files -z --cached --others --exclude-standard | xargs -0 cp -a --parents -t "$work/tree"
 cp -a "$target/debug" "$work/target"
 cd "$work/tree"
 git init --quiet
