@@ -47,12 +47,15 @@ struct ClassCensus {
 }
 
 impl ClassCensus {
-    fn insert(&mut self, hash: u64) {
-        if hash.leading_zeros() >= self.level && self.keys.insert(hash) && self.keys.len() > SAMPLE {
+    /// Returns whether the census had the key already.
+    fn insert(&mut self, hash: u64) -> bool {
+        let is_known = hash.leading_zeros() >= self.level && !self.keys.insert(hash);
+        if self.keys.len() > SAMPLE {
             self.level += 1;
             self.keys.retain(|hash| hash.leading_zeros() >= self.level);
             self.peaks.clear();
         }
+        is_known
     }
 
     /// Notes that the class had `size` keys until the time `at`.
@@ -81,6 +84,8 @@ pub struct Brake {
     threshold: Threshold,
     classes: BTreeMap<String, ClassCensus>,
     vital: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// The seconds of the last [`WINDOW`] in which an item without expiry was overwritten, each with its first time.
+    overwrites: BTreeMap<i64, Micros>,
     /// While this is false, the brake only keeps its census.
     pub is_armed: bool,
 }
@@ -88,7 +93,8 @@ pub struct Brake {
 impl Brake {
     /// Creates the brake of an empty replica. It is not armed.
     pub fn new(converter: Arc<dyn Converter>, threshold: Threshold) -> Self {
-        Self { converter, threshold, classes: BTreeMap::new(), vital: BTreeMap::new(), is_armed: false }
+        let (classes, vital, overwrites) = Default::default();
+        Self { converter, threshold, classes, vital, overwrites, is_armed: false }
     }
 
     /// Notes a row that the replica has (`from_sink`), or a change that it gets without being judged.
@@ -108,7 +114,10 @@ impl Brake {
             let Some(damage) = damage.filter(|_| self.is_armed) else { continue };
             // A wipe that goes key by key has already passed through other classes.
             let declines = self.classes.values().filter_map(|class| class.decline(at));
-            let began = declines.fold(at, |began, (since, _)| began.min(since));
+            // So has an overwrite of everything. Its first writes look like any others, so none of them is trusted.
+            let is_overwrite = matches!((&damage, row.op), (Damage::Source(_), Op::Put | Op::Patch));
+            let overwrites = self.overwrites.values().copied().filter(|then| is_overwrite && at - then <= WINDOW);
+            let began = declines.map(|(since, _)| since).chain(overwrites).fold(at, Micros::min);
             batch.truncate_before(deletions.iter().find(|(_, at)| *at >= began).map_or(index, |(first, _)| *first));
             let before = commit_time(began.saturating_sub(1));
             return Some(Hold { before, ..Hold::new(damage, commit_time(now).unwrap_or_default()) });
@@ -156,6 +165,8 @@ impl Brake {
             let lost = class.decline(at).map_or(0, |(_, lost)| lost);
             damage = damage.take().or_else(|| threshold.judge(name, lost, lost + class.items(class.keys.len())));
         };
+        // The census does not know the keys that have no class.
+        let mut overwrites = stays != Some(false);
         if row.op == Op::Clear {
             let table = &row.table.name;
             for (name, class) in self.classes.iter_mut().filter(|(name, _)| table.is_empty() || table == *name) {
@@ -165,14 +176,20 @@ impl Brake {
         } else if let Some((name, stays)) = self.converter.class(row).zip(stays) {
             let hash = HASHER.hash_one(row.key);
             match self.classes.get_mut(name) {
-                Some(class) if stays => class.insert(hash),
-                None if stays => self.classes.entry(name.to_owned()).or_default().insert(hash),
+                Some(class) if stays => overwrites = class.insert(hash),
+                None if stays => overwrites = self.classes.entry(name.to_owned()).or_default().insert(hash),
                 Some(class) => {
                     let size = class.keys.len();
                     class.keys.remove(&hash);
                     count(name, class, size);
                 }
                 None => {}
+            }
+        }
+        if let Some(at) = at.filter(|_| overwrites) {
+            self.overwrites.entry(at / 1_000_000).and_modify(|first| *first = at.min(*first)).or_insert(at);
+            while let Some(oldest) = self.overwrites.first_entry().filter(|oldest| at - oldest.get() > WINDOW) {
+                oldest.remove();
             }
         }
         (deletes, damage)

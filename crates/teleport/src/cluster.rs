@@ -45,6 +45,9 @@ pub struct Contents {
     pub items: Option<u64>,
     /// Number of items of each class, such as `roles`.
     pub classes: BTreeMap<String, u64>,
+    /// Number of resources that are no JSON objects, as after an encryption by ransomware.
+    #[serde(skip)]
+    pub unreadable: u64,
 }
 
 impl Contents {
@@ -91,6 +94,10 @@ impl Contents {
         *self.items.get_or_insert(0) += 1;
         let class = classes::of(row.key).map_or("other", |known| known.class.name());
         *self.classes.entry(class.to_owned()).or_default() += 1;
+        if crate::resource::is_resource(row.key) {
+            let is_object = |value: &[u8]| matches!(value.trim_ascii(), [b'{', .., b'}']);
+            self.unreadable += u64::from(!matches!(bodies.value(row), Ok(Some(value)) if is_object(&value)));
+        }
         let authority = std::str::from_utf8(row.key).ok().and_then(|key| key.strip_prefix(AUTHORITIES));
         if row.key != NAME && authority.is_none() {
             return Ok(());
@@ -114,6 +121,7 @@ impl Contents {
         if self.cluster.is_empty() {
             (self.cluster, self.id) = (other.cluster, other.id);
         }
+        self.unreadable += other.unreadable;
         self.authorities.extend(other.authorities);
         self.items = self.items.into_iter().chain(other.items).reduce(|one, other| one + other);
         for (class, count) in other.classes {
@@ -140,8 +148,7 @@ pub async fn read_with_timeout(store: &dyn Store, bodies: &dyn Bodies, timeout: 
     let needed = read_authorities(store, bodies);
     let (needed, all) = tokio::join!(needed, tokio::time::timeout(timeout, read(store, bodies)));
     let Contents { cluster, id, authorities, .. } = needed?;
-    let Contents { items, classes, .. } = all.unwrap_or_else(|_| Ok(Contents::default()))?;
-    Ok(Contents { cluster, id, authorities, items, classes })
+    Ok(Contents { cluster, id, authorities, ..all.unwrap_or_else(|_| Ok(Contents::default()))? })
 }
 
 /// Reads only the cluster's name and its authorities.

@@ -93,6 +93,11 @@ pub fn name(key: &[u8], with_secrets: bool) -> String {
     }
 }
 
+/// Returns whether Teleport keeps a resource, which is a JSON object, under `key`.
+pub(crate) fn is_resource(key: &[u8]) -> bool {
+    parse(key).is_some()
+}
+
 /// Returns whether the value under `key` is known to hold no credential.
 pub fn is_public(key: &[u8]) -> bool {
     matches!(parse(key), Some((_, _, Secret::Nothing)))

@@ -384,6 +384,11 @@ fn check_contents(route: &Route, receipt: &mut Receipt) {
         ));
     }
     let is_checked = !receipt.catches_up() && receipt.contents.items.is_some();
+    let count = receipt.contents.unreadable;
+    if is_checked && count > 0 && (receipt.at.is_some() || receipt.held.is_some()) {
+        receipt
+            .warn(format!("Teleport cannot read {count} of this state's resources; the damage may have begun earlier"));
+    }
     for class in [Class::Roles, Class::Users].map(Class::name) {
         if is_checked && !receipt.contents.classes.contains_key(class) {
             receipt.warn(format!("this state has no {class}; the damage may have begun earlier"));

@@ -143,6 +143,23 @@ fn a_hold_names_the_start_of_the_damage_and_lets_earlier_changes_pass() {
 }
 
 #[test]
+fn an_overwrite_has_begun_with_the_first_one_of_the_last_five_minutes() {
+    let at = |second, mut changes: Vec<Change>| Change { second, ..changes.remove(0) };
+    let garbage = |key| put(key, json!("encrypted"));
+    for (earlier, last, began) in [
+        (at(200, garbage("/roles/1")), garbage(HOST), 200),
+        (at(200, garbage("/authorities/db/root")), garbage(NAME), 200),
+        (at(99, garbage("/roles/1")), garbage(HOST), 400),
+        (at(200, garbage("/roles/new")), garbage(HOST), 400),
+        (at(200, each(Op::Put, "/nodes/", 0..1, 0)), garbage(HOST), 400),
+        (at(200, garbage("/roles/1")), delete(HOST), 400),
+    ] {
+        let hold = brake(&cluster()).judge(&mut batch(&[earlier, at(400, last)]), 1).unwrap();
+        assert_eq!(hold.before.unwrap().as_microsecond(), began * 1_000_000 - 1);
+    }
+}
+
+#[test]
 fn a_resync_of_a_large_class_is_judged_by_a_sample() {
     let roles = each(Op::Put, "/roles/", 0..30_000, 0);
     let (brake, source) = (brake(&roles), batch(&roles));
