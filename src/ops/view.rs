@@ -66,7 +66,9 @@ impl From<&Status> for State {
     fn from(status: &Status) -> Self {
         match status.phase {
             // While the destination is away, no session asks the source.
-            Phase::CatchingUp | Phase::Following if !status.stall.is_zero() => Self::DestinationStalled,
+            Phase::Starting | Phase::CatchingUp | Phase::Following if !status.stall.is_zero() => {
+                Self::DestinationStalled
+            }
             Phase::Starting | Phase::CatchingUp | Phase::Following if !status.silence.is_zero() => Self::SourceSilent,
             phase => phase.into(),
         }

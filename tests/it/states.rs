@@ -59,6 +59,18 @@ fn a_silent_destination_is_not_ready_although_the_source_is_quiet() {
 }
 
 #[test]
+fn a_destination_that_answers_only_reads_is_stalled() {
+    let (site, listen, running) = following("state-locked", None, "silence=2s");
+    assert!(running.stop(PATIENCE).success());
+    let holder = rusqlite::Connection::open(SqliteDb::at(site.folder().join("dst")).file()).unwrap();
+    holder.execute_batch("begin immediate").unwrap();
+    let _running = site.start("run", &[]);
+    assert_shown_everywhere(&site, listen, "destination_stalled");
+    drop(holder);
+    site.until("the pipeline follows again", PATIENCE, |status| status["state"] == "following");
+}
+
+#[test]
 fn a_frozen_process_is_not_called_stopped() {
     let (site, _, running) = following("state-frozen", None, "status=1s");
     running.freeze_between_transactions();

@@ -30,7 +30,7 @@ use crate::lane::runner::{Runner, Signals};
 use crate::mode::Mode;
 use crate::pipeline::Pipeline;
 use crate::reason::Reason;
-use crate::status::Phase;
+use crate::status::{Access, Phase};
 use crate::{preflight, report};
 
 pub(crate) const TABLES: &str = "the source to describe its tables";
@@ -106,7 +106,8 @@ impl<'a> ClaimedLanes<'a> {
             let of_other = record.as_ref().filter(|r| r.owner != settings.owner && !settings.permissions.takeover);
             let seen_commit = of_other.and_then(|r| r.lanes.get(usize::from(lane))).map(|lane| lane.number);
             let claim = Claim { pipeline: id, lane, owner, scope, seen_epoch, seen_commit, foreign: is_shared };
-            claimed.push(waiting("the destination to record the new owner", pipeline.sink.claim(&claim)).await?);
+            let taken = pipeline.status.confirmed(Access::Write, pipeline.clock.now(), pipeline.sink.claim(&claim));
+            claimed.push(waiting("the destination to record the new owner", taken).await?);
         }
         if let Some(guard) = &pipeline.guard {
             // Check again: `promote` may have marked the destination just before the claim.

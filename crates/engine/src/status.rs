@@ -179,8 +179,15 @@ struct Inner {
     /// The data from which the lag is computed. All sessions share it, so that a new session does not reset the lag
     /// while the source is silent.
     lag: Mutex<Lag>,
-    /// Since when a request to the sink waits, if the sink has confirmed none since.
-    unconfirmed: Mutex<Option<Duration>>,
+    /// For each [`Access`]: since when a request to the sink waits, if the sink has confirmed none since.
+    unconfirmed: Mutex<[Option<Duration>; 2]>,
+}
+
+/// What a request does. A sink that is locked or full still answers reads.
+#[derive(Clone, Copy)]
+pub(crate) enum Access {
+    Read,
+    Write,
 }
 
 impl StatusHandle {
@@ -203,28 +210,25 @@ impl StatusHandle {
     /// Forgets the source's heads, because this process does not run the stream any more.
     pub fn forget_lag(&self) {
         *self.lag() = Lag::default();
-        *self.0.unconfirmed.lock() = None;
+        *self.0.unconfirmed.lock() = [None; 2];
     }
 
-    /// Waits for `request`, which is sent to the sink at the time `now`. Until a request succeeds, the sink counts as
-    /// stalled since then.
+    /// Waits for `request`, which is sent to the sink at the time `now`. Until such a request succeeds, the sink counts
+    /// as stalled since then.
     pub(crate) async fn confirmed<T, E>(
         &self,
+        access: Access,
         now: Duration,
         request: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
-        self.0.unconfirmed.lock().get_or_insert(now);
-        request.await.inspect(|_| *self.0.unconfirmed.lock() = None)
+        self.0.unconfirmed.lock()[access as usize].get_or_insert(now);
+        request.await.inspect(|_| self.0.unconfirmed.lock()[access as usize] = None)
     }
 
     /// Returns for how long the sink has confirmed no request, or zero up to `limit`.
     pub(crate) fn stall(&self, now: Duration, limit: Duration) -> Duration {
-        self.0
-            .unconfirmed
-            .lock()
-            .map(|since| now.saturating_sub(since))
-            .filter(|stall| *stall > limit)
-            .unwrap_or_default()
+        let oldest = self.0.unconfirmed.lock().into_iter().flatten().min();
+        oldest.map(|since| now.saturating_sub(since)).filter(|stall| *stall > limit).unwrap_or_default()
     }
 
     /// Returns the data to compute the lag.

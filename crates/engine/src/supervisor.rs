@@ -13,7 +13,7 @@ use crate::phase::copy_once::Copied;
 use crate::pipeline::{Pipeline, RepairRequest};
 use crate::reason::Reason;
 use crate::retry::{self, Reaction};
-use crate::status::Phase;
+use crate::status::{Access, Phase};
 use crate::{preflight, report, session};
 
 /// LIMIT: how many times `clone` retries. The pauses between the attempts add up to about a minute.
@@ -160,7 +160,7 @@ impl Pipeline {
         let mut passive = Passive::new(self.settings.timing.limits.takeover);
         let mut reported = false;
         loop {
-            let record = self.status.confirmed(self.clock.now(), self.sink.inspect(&self.settings.id));
+            let record = self.status.confirmed(Access::Read, self.clock.now(), self.sink.inspect(&self.settings.id));
             let record = waiting("the destination to say who owns the pipeline", record).await?;
             let settings = &self.settings;
             self.refuse_if_superseded(record.as_ref())?;
@@ -180,6 +180,7 @@ impl Pipeline {
                 self.refuse_name_clash(record.as_ref()).await?;
                 let owner = record.as_ref().map(|record| record.owner.host().to_owned()).unwrap_or_default();
                 report::passive(settings.id.as_str(), &owner, settings.timing.limits.takeover);
+                self.status.forget_lag();
                 self.status.update(|status| {
                     status.phase = Phase::Passive;
                     status.reason = Some(Reason::OwnedBy(owner));

@@ -30,6 +30,7 @@ use crate::lane::route::Work;
 use crate::lane::{Action, Lane};
 use crate::report::LaneReport;
 use crate::retry::{self, Reaction};
+use crate::status::Access;
 
 /// The signals between the lanes of a session and the loop that feeds them.
 #[derive(Clone, Debug)]
@@ -202,7 +203,7 @@ impl Runner {
         let (mut attempt, mut refused, grace) = (0, None, self.timing.limits.stop_grace);
         while let Some(answer) = self.answers.pop_front() {
             let status = self.report.status.clone();
-            let answer = Box::pin(status.confirmed(self.clock.now(), answer));
+            let answer = Box::pin(status.confirmed(Access::Write, self.clock.now(), answer));
             let answer = collect_while(&mut self.lane, &self.inbox, self.clock.as_ref(), answer);
             let answer = waiting("the destination to take a commit", answer);
             let answer = self.keepalive.during(answer);
