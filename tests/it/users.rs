@@ -90,6 +90,20 @@ fn root_becomes_the_owner_of_the_state() {
 }
 
 #[test]
+fn a_lack_of_threads_is_not_called_a_bug() {
+    let (mut site, _sink) = site("threads");
+    // The limit does not bind root.
+    if rustix::process::geteuid().is_root() {
+        assert!(
+            Command::new("chown").args(["-R", &SERVICE.to_string()]).arg(site.folder()).status().unwrap().success()
+        );
+    }
+    site.start_within(vec!["prlimit".into(), "--nproc=1".into()]);
+    assert_eq!(site.start("run", &[]).ended(PATIENCE).code(), Some(1));
+    assert!(site.log().contains("cannot start a thread"), "{}", site.log());
+}
+
+#[test]
 fn a_linked_subfolder_of_a_destination_is_not_written() {
     let cases =
         [("raw", "sub/a", "sub"), ("audit_log", "sub/2026-01-01.00:00:00.log", "sub"), ("raw", "a", UNFINISHED)];
@@ -114,7 +128,7 @@ fn a_linked_subfolder_of_a_destination_is_not_written() {
 
 #[test]
 fn the_dry_run_fails_when_the_promotion_would() {
-    let (site, _sink) = site("dry");
+    let (site, sink) = site("dry");
     if rustix::process::geteuid().is_root() {
         assert!(
             Command::new("chown").args(["-R", &SERVICE.to_string()]).arg(site.folder()).status().unwrap().success()
@@ -142,5 +156,10 @@ fn the_dry_run_fails_when_the_promotion_would() {
     fs::set_permissions(&state, Permissions::from_mode(0o500)).unwrap();
     both_exit_with(2, "permission denied");
     fs::set_permissions(&state, Permissions::from_mode(0o700)).unwrap();
+    for (path, mode) in [(sink.file(), 0o400), (sink.folder.clone(), 0o500)] {
+        fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
+        both_exit_with(1, "readonly");
+        fs::set_permissions(&path, Permissions::from_mode(mode | 0o200)).unwrap();
+    }
     both_exit_with(0, "");
 }

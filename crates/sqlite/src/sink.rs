@@ -120,9 +120,7 @@ impl ControlStore for SqliteSink {
             make_file(&options)?;
             let mut connection = connect(&options, ATTEMPT)?;
             let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(failed)?;
-            if control_record(&transaction).map_err(failed)? != seen {
-                return Ok(false);
-            }
+            let is_as_seen = control_record(&transaction).map_err(failed)? == seen;
             // A pipeline that reads this file must not take this commit for a change by hand.
             let counter =
                 reader.as_ref().map(|reader| reader.read(ATTEMPT, |view| Ok(view.inside.counter()))).transpose()?;
@@ -130,7 +128,8 @@ impl ControlStore for SqliteSink {
             transaction
                 .execute("insert into driftless_control values (?1, ?2)", (counter.unwrap_or(0), new))
                 .map_err(failed)?;
-            transaction.commit().map(|()| true).map_err(failed)
+            // Only a write shows that the file or its folder is read-only, which `check_writable` must find.
+            if is_as_seen { transaction.commit() } else { transaction.rollback() }.map(|()| is_as_seen).map_err(failed)
         }))
     }
 }
