@@ -33,13 +33,10 @@ impl Destination for Option<Arc<dyn Settings>> {
 /// Reads one side of a pipeline.
 pub(super) fn read(pipeline: &Section<'_>, side: Side, registry: &Registry) -> Result<Arc<dyn Settings>> {
     let (name, what) = match side {
-        Side::Source => ("src", "changes come from"),
-        Side::Sink => ("dst", "changes go to"),
+        Side::Source => ("src", "the backend that the changes come from"),
+        Side::Sink => ("dst", "the backend that the changes go to"),
     };
-    let Some(node) = pipeline.own(name) else {
-        let what = format!("`{name}` is missing; it says where the replica's {what}");
-        return Err(pipeline.context.error(pipeline.line, what));
-    };
+    let node = pipeline.own(name).ok_or_else(|| pipeline.missing(name, what))?;
     let keys = Section::new(pipeline.context, name, node)?;
     let kind = keys.required("type", &types(registry))?;
     // Teleport's `storage:` section also has these keys, and users may copy that section whole.

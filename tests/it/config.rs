@@ -155,7 +155,7 @@ fn wrong_filter_rules_name_line_and_key() {
         ("profile: tests\n", "line 3: `profile` must be one of test-cluster"),
         ("rename: /a/\n", "line 3: `rename` must be a list of maps, found text"),
         ("rename:\n- {from: /a/}\n", "line 4: `to` is missing in `rename`; it must be the prefix at the destination"),
-        ("rename:\n- {from: /a/, too: /b/}\n", "line 4: `to` is missing in `rename`"),
+        ("rename:\n- {from: /a/, too: /b/}\n", "line 4: unknown key `too` in `rename`; did you mean `to`?"),
         ("rename:\n- {from: /a/, to: /b/, x: 1}\n", "line 4: unknown key `x` in `rename`; did you mean `to`?"),
         (
             "rename:\n- {from: /a/, to: /c/}\n- {from: /b/, to: /c/}\n",
@@ -255,7 +255,8 @@ fn unknown_keys_and_wrong_types_name_line_and_key() {
 fn endpoints_are_checked_key_by_key() {
     let pg = "{type: postgresql, conn_string: 'postgresql://u:planted-3@h/d'}";
     for (text, error) in [
-        (String::new(), "line 1: `src` is missing; it says where the replica's changes come from"),
+        (String::new(), "line 1: `src` is missing; it must be the backend that the changes come from"),
+        ("scr: {type: etcd}\n".into(), "line 1: unknown key `scr`; did you mean `src`?"),
         ("- 1\n".into(), "line 1: expected keys such as `src:` and `dst:`, found a list"),
         ("src: planted-3\n".into(), "line 1: `src` must be a map of keys, found text"),
         ("src: {}\n".into(), "line 1: `type` is missing in `src`; it must be sqlite, postgresql, etcd, dynamodb or kafka"),

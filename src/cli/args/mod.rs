@@ -284,6 +284,8 @@ Fish: driftless completions fish > /etc/fish/completions/driftless.fish")]
 #[derive(Clone, Debug, Args)]
 #[command(group(ArgGroup::new("cluster").required(true)))]
 #[command(group(ArgGroup::new("destination").required(true).multiple(true)))]
+#[command(override_usage = "driftless init --teleport-config <FILE> --to <WHERE> [OPTIONS]\n       \
+                            driftless init --helm-values <FILE> --to <WHERE> [OPTIONS]")]
 pub(crate) struct Init {
     /// The teleport.yaml of an auth server
     #[arg(long, value_name = "FILE", group = "cluster")]

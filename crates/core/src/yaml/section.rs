@@ -249,7 +249,7 @@ impl<'a> Section<'a> {
         }
         let is_near = |entry: &&Entry<'_>| {
             // Only a short key could be near another known one, or near the rest of a password.
-            !entry.used.get() && strsim::osa_distance(&entry.key.name, key) <= (key.len() / 4).min(2)
+            !entry.used.get() && strsim::osa_distance(&entry.key.name, key) <= (key.len() / 4).clamp(1, 2)
         };
         if let Some(Entry { key: Key { name, line }, .. }) = self.entries.iter().find(is_near) {
             return self

@@ -138,6 +138,7 @@ pub fn rotations(contents: &Contents) -> impl Iterator<Item = Finding> {
         let effect =
             if one.hinders_restart() { "; a new auth server starts once, and fails at its next start" } else { "" };
         let what = format!("the {} authority is in phase {} of a rotation{effect}", one.kind, one.rotation.as_ref()?);
-        Some(Finding::warning(what, "finish the rotation soon; `promote` prints the steps for the standby"))
+        let then = if one.hinders_restart() { "`promote` prints the steps" } else { "go on with it there" };
+        Some(Finding::warning(what, format!("finish the rotation soon; after a failover to the standby, {then}")))
     })
 }
