@@ -160,7 +160,7 @@ impl Lane {
 
     /// Moves queued work into the next commit. Call it while the sink is busy, too.
     pub fn collect(&mut self, now: Duration) -> Result<()> {
-        if self.cut.is_some() || self.queue.is_empty() {
+        if self.is_ready() || self.queue.is_empty() {
             return Ok(());
         }
         let before = self.taken_seq;
@@ -176,7 +176,7 @@ impl Lane {
 
     /// Returns whether the next commit, or the next piece to stage, can take no more changes.
     pub fn is_ready(&self) -> bool {
-        self.cut.is_some()
+        matches!(self.cut, Some(Cut::Commit | Cut::Stage))
     }
 
     /// Returns the next action for the runner. Must not be called while [`Limits::in_flight`] commits are in flight.
@@ -191,7 +191,7 @@ impl Lane {
         self.collect(now)?;
         match self.cut {
             Some(Cut::Stage) => self.stage(wall),
-            Some(Cut::Commit) => self.commit(now, wall),
+            Some(Cut::Commit | Cut::BeforeOpen) => self.commit(now, wall),
             None if self.coalescer.len() > 0 => match self.wait_deadline(wall).filter(|until| now < *until) {
                 Some(until) => Ok(Action::Wait(until)),
                 None if self.mid_transaction && self.limits.stage => self.stage(wall),

@@ -122,8 +122,9 @@ impl Runner {
         if !self.answers.is_empty() {
             // While the sink is busy, send a commit only if it is full. Otherwise let it collect more changes.
             self.lane.collect(self.clock.now())?;
-            if !self.lane.is_ready() || self.answers.len() >= self.lane.limits.in_flight {
-                self.wait_for_answer(0).await?;
+            let has_room = self.answers.len() < self.lane.limits.in_flight;
+            if !self.lane.is_ready() || !has_room {
+                self.wait_for_answer(0, has_room).await?;
                 return Ok(Turn::Worked);
             }
         }
@@ -140,16 +141,16 @@ impl Runner {
             }
             Action::Stage(changes) => {
                 while !self.answers.is_empty() {
-                    self.wait_for_answer(0).await?;
+                    self.wait_for_answer(0, false).await?;
                 }
                 let changes = self.resolve_staged(changes).await?;
                 let sent = self.lane.converter.rekey(&changes).map_or_else(|| Arc::clone(&changes), Arc::new);
                 let stage = self.writer.stage(&sent);
-                let staged = collect_while(&mut self.lane, &self.inbox, self.clock.as_ref(), stage);
+                let staged = collect_while(&mut self.lane, &self.inbox, self.clock.as_ref(), stage, false);
                 let staged = waiting("the destination to take a part of a large transaction", staged);
-                self.keepalive.during(staged).await??;
+                self.keepalive.during(staged).await?.transpose()?;
             }
-            Action::Wait(_) if !self.answers.is_empty() => self.wait_for_answer(0).await?,
+            Action::Wait(_) if !self.answers.is_empty() => self.wait_for_answer(0, false).await?,
             Action::Wait(until) if self.lane.staged => {
                 self.keepalive.send_if_due().await;
                 return Ok(Turn::Idle(until.min(self.keepalive.due())));
@@ -171,7 +172,7 @@ impl Runner {
             return Ok(commit);
         }
         while !self.answers.is_empty() {
-            self.wait_for_answer(1).await?;
+            self.wait_for_answer(1, false).await?;
         }
         let changes = self.patches.resolve(&commit.changes, &self.staged, &self.signals.read_ahead);
         let changes = self.keepalive.during(unless_stopped(&self.signals.stop, changes)).await?;
@@ -199,19 +200,23 @@ impl Runner {
 
     /// Waits for the answer to the oldest commit in flight. After a transient failure, resends the commits in flight
     /// unchanged. `unsent` is how many of the newest commits were built but never sent; the retry skips them.
-    async fn wait_for_answer(&mut self, unsent: usize) -> Result<()> {
+    /// With `or_ready`, returns early if the next commit becomes full before anything has failed.
+    async fn wait_for_answer(&mut self, unsent: usize, or_ready: bool) -> Result<()> {
         let (mut attempt, mut refused, grace) = (0, None, self.timing.limits.stop_grace);
-        while let Some(answer) = self.answers.pop_front() {
+        while let Some(answer) = self.answers.front_mut() {
             let status = self.report.status.clone();
             let answer = Box::pin(status.confirmed(Access::Write, self.clock.now(), answer));
-            let answer = collect_while(&mut self.lane, &self.inbox, self.clock.as_ref(), answer);
+            let answer =
+                collect_while(&mut self.lane, &self.inbox, self.clock.as_ref(), answer, or_ready && attempt == 0);
             let answer = waiting("the destination to take a commit", answer);
             let answer = self.keepalive.during(answer);
             let Some(answer) = unless_stop_times_out(answer, &self.signals, self.clock.as_ref(), refused, grace).await
             else {
                 return Err(self.give_up());
             };
-            let Err(error) = answer? else {
+            let Some(answer) = answer? else { return Ok(()) };
+            self.answers.pop_front();
+            let Err(error) = answer else {
                 self.landed();
                 return Ok(());
             };
@@ -306,14 +311,22 @@ fn receive(lane: &mut Lane, inbox: &Inbox) -> bool {
     }
 }
 
-/// Collects arriving work for the next commit until the sink answers.
-async fn collect_while(lane: &mut Lane, inbox: &Inbox, clock: &dyn Clock, mut call: Fut<'_, ()>) -> Result<Result<()>> {
+/// Collects arriving work for the next commit until the sink answers. With `or_ready`, returns `None` as soon as that
+/// commit is full.
+async fn collect_while(
+    lane: &mut Lane,
+    inbox: &Inbox,
+    clock: &dyn Clock,
+    mut call: Fut<'_, ()>,
+    or_ready: bool,
+) -> Result<Option<Result<()>>> {
     loop {
         receive(lane, inbox);
         lane.collect(clock.now())?;
         tokio::select! {
             biased;
-            answer = &mut call => return Ok(answer),
+            answer = &mut call => return Ok(Some(answer)),
+            () = std::future::ready(()), if or_ready && lane.is_ready() => return Ok(None),
             () = inbox.wakeup.notified() => {}
         }
     }

@@ -22,6 +22,8 @@ pub(super) enum Cut {
     Commit,
     /// The sink must stage this piece of an open source transaction.
     Stage,
+    /// The commit ends before an open source transaction, unless the rest of that arrives first.
+    BeforeOpen,
 }
 
 impl Lane {
@@ -102,13 +104,18 @@ impl Lane {
     }
 
     /// Takes the changes of `share` after the batch's last mark. They belong to a source transaction that is still
-    /// open. The lane starts a new commit for that transaction, to leave it as much room as possible.
+    /// open. Unless its end has arrived and fits, the lane starts a new commit for it, to leave it as much room as
+    /// possible.
     fn take_open(&mut self, share: &Share) -> Result<Option<Cut>> {
         // A sink that can stage changes commits the transaction as a whole. So commit everything before it first, even
         // positions without changes.
         let mixes = self.coalescer.len() > 0 || (self.limits.stage && !self.upto.is_empty());
         if !self.mid_transaction && mixes {
-            return Ok(Some(Cut::Commit));
+            match self.queue.get(1) {
+                None => return Ok(Some(Cut::BeforeOpen)),
+                Some(Work::Share(next)) if self.fits_with_its_end(share, next) => {}
+                Some(_) => return Ok(Some(Cut::Commit)),
+            }
         }
         let cut = self.take_changes(share, share.len(), None)?;
         if cut.is_none() && !self.limits.stage {
@@ -118,6 +125,19 @@ impl Lane {
         // Nothing is collected if the lane already had all changes of the share, or if the filter leaves them out.
         self.mid_transaction = self.coalescer.len() > 0 && (self.limits.stage || cut.is_none());
         Ok(cut)
+    }
+
+    /// Returns whether the open transaction of `share` ends in `next`, and the commit has room for all of it. In a
+    /// backlog nearly every batch ends within a transaction, and a commit for each would cost a round trip for each.
+    fn fits_with_its_end(&self, share: &Share, next: &Share) -> bool {
+        let (batch, Some(point)) = (&share.batch, next.batch.resume_points().first()) else { return false };
+        let (head, tail) = (self.cursor..share.len(), 0..next.index_of(point.changes));
+        let changes = head.len() + tail.len();
+        let bytes: usize = head.map(|pick| share.bytes(pick)).chain(tail.map(|pick| next.bytes(pick))).sum();
+        next.batch.partition == batch.partition
+            && point.upto > batch.position(batch.len() - 1)
+            && self.coalescer.len() + changes < self.limits.changes
+            && self.coalescer.bytes() + bytes < self.limits.bytes
     }
 
     /// Removes the first share from the queue, after all its changes were taken.

@@ -311,3 +311,29 @@ fn expired_put_deletes_the_row_in_the_sink() {
     let row = commit.changes.iter().next().expect("the delete is needed: the sink may have an older row");
     assert_eq!((row.op, row.key, row.body), (Op::Delete, &b"a"[..], &b""[..]));
 }
+
+/// Returns a share that ends the open transaction with `closing` changes, and begins the next with one.
+fn straddling(seq: u8, base: Position, closing: u8) -> Share {
+    let mut batch = Batch::unpooled();
+    batch.begin(&PartitionId::new("p"), base, Steps::Ordinal);
+    let table = batch.table(&Arc::default());
+    (0..closing).for_each(|n| batch.push(Op::Put, false, table, &[seq, n], b"v", NOW));
+    batch.resume_at(Position::at([seq]));
+    batch.push(Op::Put, false, table, &[seq], b"v", NOW);
+    Share { seq: seq.into(), batch: Arc::new(batch), picks: None }
+}
+
+#[test]
+fn commit_goes_on_across_batches_only_if_the_open_transaction_has_ended_and_fits() {
+    for (closing, changes, upto) in [(&[2][..], 2, 1), (&[2, 2, 2], 8, 3), (&[2, 9], 2, 1)] {
+        let (mut lane, mut base) = (lane(), Position::Start);
+        for (seq, &closing) in (1..).zip(closing) {
+            let share = straddling(seq, base, closing);
+            base = share.batch.position(closing.into());
+            lane.push(Work::Share(share));
+            lane.collect(Duration::ZERO).unwrap();
+        }
+        let commit = sent(&mut lane, Duration::ZERO).unwrap();
+        assert_eq!((commit.changes.len(), commit.upto.get(&PartitionId::new("p"))), (changes, &Position::at([upto])));
+    }
+}
