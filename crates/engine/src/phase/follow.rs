@@ -27,7 +27,7 @@ enum Consistency {
     /// The scans are finished. Next, the loop must request the source's head, and wait until the lanes reach it.
     NeedsHead,
     /// The sink becomes consistent when the frontier covers this head.
-    Until(Checkpoint),
+    Until { head: Checkpoint, is_flushed: bool },
     /// The sink is consistent, and the dispatch with this number records that; `None` if an earlier session has. Until
     /// the record is durable, a process that starts without the source would not know, so no status may say it yet.
     Recording(Option<u64>),
@@ -217,7 +217,7 @@ impl<'p> SideTasks<'p> {
         if let Some(head) = self.answer.take()
             && let Some(head) = claimed.unless_busy(head)?
         {
-            self.consistency = Consistency::Until(head.tail());
+            self.consistency = Consistency::Until { head: head.tail(), is_flushed: false };
         }
         Ok(event)
     }
@@ -365,7 +365,12 @@ fn finish_resync(
 
 /// Records that the sink is consistent, if the frontier covers the awaited head.
 fn record_consistent(claimed: &mut ClaimedLanes<'_>, consistency: &mut Consistency) -> Result<()> {
-    let Consistency::Until(head) = consistency else { return Ok(()) };
+    let Consistency::Until { head, is_flushed } = consistency else { return Ok(()) };
+    if !*is_flushed && claimed.dispatcher.routed().covers(head) {
+        // A lane holds back positions without changes, in the hope of some.
+        *is_flushed = true;
+        claimed.dispatcher.flush()?;
+    }
     let frontier = claimed.dispatcher.frontier().checkpoint();
     if !frontier.covers(head) || claimed.dispatcher.is_open() {
         return Ok(());
