@@ -1,7 +1,7 @@
 //! The [`Store`] of PostgreSQL: reads the current rows of tables.
 //!
-//! The store usually reads a page of rows with `COPY … TO STDOUT (FORMAT binary)`, straight into the batch. There are
-//! two kinds of store:
+//! The store reads rows in binary form with a plain query, which takes one round trip; the driver's COPY takes two.
+//! There are two kinds of store:
 //! - A live store reads each page with its own statement. So a page shows the rows as they are at the time of the call.
 //!   If no index has the scan's order, the server sorts the keys once for many pages, see module `run`.
 //! - A frozen store reads in an exported snapshot, where nothing changes. So it keeps one statement per range open
@@ -10,7 +10,6 @@
 //! Each page begins after the last key of the page before, not at a row number. So a row that does not change is read
 //! exactly once, even if other rows come and go. Nothing is written, and every session is read-only.
 
-mod copy;
 mod order;
 mod plan;
 mod range;
@@ -25,7 +24,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use copy::{Fields, Rows};
 use driftless_core::backoff::Backoff;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Op, Position, Steps, Table};
@@ -40,13 +38,14 @@ use reader_cache::{MAX_READERS, ReaderCache};
 use run::Run;
 use sessions::{Lease, Sessions};
 use tables::missing;
+use tokio_postgres::{Row, RowStream};
 
 use crate::catalog::{self, Need, Refusal, Scope};
 use crate::conn::{Endpoint, Query as _, Session, translate};
 use crate::shape::Shape;
 use crate::{fingerprint, sequence};
 
-/// LIMIT: sessions in a store's pool: one for each open COPY statement, and two for everything else. Each [`Run`] opens
+/// LIMIT: sessions in a store's pool: one for each open statement, and two for everything else. Each [`Run`] opens
 /// one more session, outside the pool.
 const SESSIONS: usize = MAX_READERS + 2;
 /// LIMIT: disk pages (8 KiB each) to sample per range. The store cuts a table into ranges at sampled keys. A few
@@ -80,7 +79,7 @@ pub struct PgStore {
     /// The most recently logged list of tables that cannot be copied.
     left_out: Mutex<Vec<Refusal>>,
     plans: Mutex<HashMap<String, Arc<Plan>>>,
-    /// Open COPY statements, by range. Only used if the store reads in a snapshot.
+    /// Open statements, by range. Only used if the store reads in a snapshot.
     streams: ReaderCache<Stream>,
     /// Sorted keys for the next pages, by range. Unused if the store reads in a snapshot.
     runs: ReaderCache<Run>,
@@ -88,8 +87,30 @@ pub struct PgStore {
 
 /// A statement whose answer is being read.
 struct Stream {
-    rows: Rows,
+    rows: std::pin::Pin<Box<RowStream>>,
     lease: Lease,
+}
+
+impl Stream {
+    /// Returns the next row. After the last one, the session is idle.
+    async fn next(&mut self) -> Result<Option<Row>> {
+        let row = self.rows.try_next().await.map_err(|error| translate(&error, "read a table"))?;
+        if row.is_none() {
+            self.lease.idle();
+        }
+        Ok(row)
+    }
+
+    /// Discards the remaining rows, up to [`MAX_SKIPPED`] bytes.
+    async fn skip_rest(mut self) -> Result<()> {
+        let mut skipped = 0;
+        while skipped < MAX_SKIPPED
+            && let Some(row) = self.next().await?
+        {
+            skipped += row.raw_size_bytes();
+        }
+        Ok(())
+    }
 }
 
 impl PgStore {
@@ -223,17 +244,10 @@ impl PgStore {
         }
         let sampled_pages = SAMPLE * count as u64;
         let percent = (sampled_pages as f64 * 100.0 / pages.max(1) as f64).min(100.0);
-        let cursor_of = |fields: Fields<'_>| -> Result<Vec<u8>> {
-            let mut cursor = Vec::new();
-            plan.order.cursor_of_all(|index| fields.get(index), &mut cursor)?;
-            Ok(cursor)
-        };
-        let mut stream = self.copy_out(&plan.sample(percent)).await?;
-        let mut cursors = Vec::new();
-        while let Some(cursor) = stream.rows.next(cursor_of).await? {
-            cursors.push(cursor);
+        let (mut stream, mut cursors) = (self.select(&plan.sample(percent)).await?, Vec::new());
+        while let Some(row) = stream.next().await? {
+            plan.order.cursor_of_all(|index| field(&row, index), cursors.push_mut(Vec::new()))?;
         }
-        stream.lease.idle();
         Ok(Bounds::cut(&cursors, count))
     }
 
@@ -301,23 +315,23 @@ impl PgStore {
         // far longer than expected.
         let most = if frozen { fill } else { fill.saturating_mul(2) };
         while !ended && (batch.bytes() < most || batch.len() == before) {
-            ended = stream.rows.next(|row| plan.push_scanned(row, &mut batch, index, &mut scratch)).await?.is_none();
+            match stream.next().await? {
+                Some(row) => plan.push_scanned(&row, &mut batch, index, &mut scratch)?,
+                None => ended = true,
+            }
         }
         let count = batch.len() - before;
         plan.record_page(count, batch.bytes());
-        if ended {
-            stream.lease.idle();
-            if limit.is_none_or(|limit| count < limit) {
-                batch.resume_at(Position::End);
-                return Ok(batch);
-            }
+        if ended && limit.is_none_or(|limit| count < limit) {
+            batch.resume_at(Position::End);
+            return Ok(batch);
         }
         let at = batch.len().checked_sub(1).map_or_else(|| after.clone(), |last| batch.position(last));
         batch.resume_at(at.clone());
         if frozen && !ended {
             self.streams.keep(&range.name, at, stream);
-        } else if !ended && stream.rows.skip_rest(MAX_SKIPPED).await? {
-            stream.lease.idle();
+        } else if !ended {
+            stream.skip_rest().await?;
         }
         Ok(batch)
     }
@@ -328,14 +342,14 @@ impl PgStore {
             Position::At { at, .. } => Some(&at[..]),
             Position::End => return Err(Error::bug("cannot continue a scan: it has already ended")),
         };
-        self.copy_out(&plan.scan(bounds, after, limit)?).await
+        self.select(&plan.scan(bounds, after, limit)?).await
     }
 
-    async fn copy_out(&self, sql: &str) -> Result<Stream> {
+    async fn select(&self, sql: &str) -> Result<Stream> {
         let mut lease = self.sessions.take().await?;
         lease.busy();
-        let stream = lease.client().copy_out(sql).await.map_err(|error| translate(&error, "read a table"))?;
-        Ok(Stream { rows: Rows::new(stream), lease })
+        let rows = lease.client().query_typed_raw(sql, Vec::<(i32, _)>::new()).await;
+        Ok(Stream { rows: Box::pin(rows.map_err(|error| translate(&error, "read a table"))?), lease })
     }
 
     async fn rows_of(&self, table: &Arc<Table>, keys: &[&[u8]], mut batch: Batch) -> Result<Batch> {

@@ -14,7 +14,6 @@ use super::super::rowcodec::{self, Value};
 use super::super::shape::{Column, Shape};
 use super::super::writer::arrays::{Array, BufferPool, Parameter, RawValue};
 use super::super::writer::sql::Form;
-use super::copy::Fields;
 use super::order::Order;
 use super::range::Bounds;
 
@@ -120,11 +119,7 @@ impl Plan {
             list.push_str(extra);
         }
         let limit = rows.map(|rows| format!(" limit {rows}")).unwrap_or_default();
-        Ok(format!(
-            "copy (select {list} from {} where {condition} order by {}{limit}) to stdout (format binary)",
-            self.from,
-            self.order.by()
-        ))
+        Ok(format!("select {list} from {} where {condition} order by {}{limit}", self.from, self.order.by()))
     }
 
     /// Returns the statement that reads the keys within `bounds` after the cursor `after`, in order.
@@ -157,11 +152,7 @@ impl Plan {
 
     /// Returns the statement that reads the cursors of about `percent` of the rows, in order.
     pub(crate) fn sample(&self, percent: f64) -> String {
-        format!(
-            "copy (select {by} from {} tablesample system ({percent:.6}) order by {by}) to stdout (format binary)",
-            self.from,
-            by = self.order.by()
-        )
+        format!("select {by} from {} tablesample system ({percent:.6}) order by {by}", self.from, by = self.order.by())
     }
 
     /// Returns the statement that looks up rows by their keys, and the types of its parameters (one array per key
@@ -218,21 +209,15 @@ impl Plan {
     }
 
     /// Appends a row of a scan to `batch`.
-    pub(crate) fn push_scanned(
-        &self,
-        fields: Fields<'_>,
-        batch: &mut Batch,
-        table: u16,
-        scratch: &mut Scratch,
-    ) -> Result<()> {
-        self.encode(|index| fields.get(index), scratch)?;
+    pub(crate) fn push_scanned(&self, row: &Row, batch: &mut Batch, table: u16, scratch: &mut Scratch) -> Result<()> {
+        self.encode(|index| field(row, index), scratch)?;
         if self.shape.flat_key {
             batch.push(Op::Put, false, table, &scratch.key, &scratch.body, 0);
             return Ok(());
         }
         debug_assert!(batch.steps == Steps::Cursor, "raw keys do not grow in scan order");
         scratch.cursor.clear();
-        self.order.cursor(self.shape.columns.len(), |index| fields.get(index), &mut scratch.cursor)?;
+        self.order.cursor(self.shape.columns.len(), |index| field(row, index), &mut scratch.cursor)?;
         batch.push_scanned(table, &scratch.key, &scratch.body, &scratch.cursor);
         Ok(())
     }
