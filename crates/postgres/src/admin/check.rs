@@ -69,21 +69,22 @@ pub async fn destination(options: &Options) -> Vec<Finding> {
 async fn try_destination(options: &Options, findings: &mut Vec<Finding>) -> Result<()> {
     let endpoint = Endpoint::new(options)?;
     findings.extend(transport(&endpoint));
-    if let Some(missing) = database::missing(&endpoint, options.database_layout()).await? {
+    let (missing, pooler) = tokio::join!(database::missing(&endpoint, options.database_layout()), pooler(&endpoint));
+    if let Some(missing) = missing? {
         findings.push(missing);
         return Ok(());
     }
-    let (client, pooler) = tokio::join!(endpoint.borrow(), pooler(&endpoint));
-    let client = client?;
-    let facts = check_settings::Facts::read(&client, &options.slot()).await?;
-    findings.push(check_settings::version(&facts));
-    findings.push(check_sink::writable(&client).await?);
-    findings.extend(pooler);
-    findings.push(check_sink::checkpoint_schema(&client, &facts).await?);
+    let (client, slot) = (endpoint.borrow().await?, options.slot());
+    let (facts, writable) =
+        tokio::try_join!(check_settings::Facts::read(&client, &slot), check_sink::writable(&client))?;
+    findings.extend([check_settings::version(&facts), writable].into_iter().chain(pooler));
+    let (schema, rights) =
+        tokio::join!(check_sink::checkpoint_schema(&client, &facts), check_sink::rights(&client, options, &facts));
+    findings.push(schema?);
     findings.extend(check_sink::replica_role(&client, &facts).await?);
     findings.push(check_sink::log_settings(&client, &facts).await?);
     findings.push(check_sink::parameters(&client, &facts, options.layout).await?);
-    findings.extend(check_sink::rights(&client, options, &facts).await?);
+    findings.extend(rights?);
     client.give_back();
     Ok(())
 }

@@ -65,7 +65,7 @@ pub(crate) async fn log_settings(client: &Client, facts: &Facts) -> Result<Findi
     let tried = "begin; set local log_min_messages = fatal; set local log_min_error_statement = panic; \
          set local log_error_verbosity = terse";
     let tried = client.batch_execute(tried).await;
-    client.batch_execute("rollback").await.map_err(failed)?;
+    client.send("rollback");
     Ok(match tried {
         Ok(()) => Finding::note("the role may change the log settings: the server's log will show no replicated rows"),
         Err(_) => Finding::warning(
@@ -78,9 +78,9 @@ pub(crate) async fn log_settings(client: &Client, facts: &Facts) -> Result<Findi
 
 /// Checks whether the server logs the parameters of statements. If it does, its log shows rows with all their values.
 pub(crate) async fn parameters(client: &Client, facts: &Facts, layout: Layout) -> Result<Finding> {
-    client.batch_execute("begin").await.map_err(failed)?;
+    client.send("begin");
     let logs_parameters = guard(client).await;
-    client.batch_execute("rollback").await.map_err(failed)?;
+    client.send("rollback");
     if !logs_parameters.map_err(failed)? {
         return Ok(Finding::note("the server's log shows no parameters of driftless's statements"));
     }
@@ -129,7 +129,7 @@ async fn replica_triggers(client: &Client) -> Result<Vec<Finding>> {
 /// tables that have triggers or foreign keys.
 pub(crate) async fn replica_role(client: &Client, facts: &Facts) -> Result<Vec<Finding>> {
     let tried = client.batch_execute("begin; set local session_replication_role = replica").await;
-    client.batch_execute("rollback").await.map_err(failed)?;
+    client.send("rollback");
     if tried.is_ok() {
         let mut findings = replica_triggers(client).await?;
         if findings.is_empty() {

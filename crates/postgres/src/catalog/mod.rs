@@ -103,11 +103,15 @@ impl Found {
 pub async fn find(client: &Client, scope: &Scope, need: Need) -> Result<Found> {
     in_transaction(client, async {
         let patterns = match scope {
-            Scope::Teleport => return teleport(client, read::kv_required(client).await?, need).await,
+            Scope::Teleport => {
+                let found = teleport(client, need).await?;
+                let is_missing = found.tables.is_empty() && found.refused.is_empty();
+                return if is_missing { Err(read::no_kv(client).await?) } else { Ok(found) };
+            }
             Scope::Raw(patterns) => patterns,
         };
         let (oids, mut refused) = read::matching(client, patterns).await?;
-        let mut found = read::tables(client, &oids, need).await?;
+        let mut found = read::tables(client, read::Selection::Oids(&oids), need).await?;
         refused.append(&mut found.refused);
         found.refused = refused;
         let binary = binary_is_portable(&found.tables) && read::version(client).await? >= 140_000;
@@ -125,7 +129,7 @@ pub async fn find(client: &Client, scope: &Scope, need: Need) -> Result<Found> {
 pub(crate) async fn counterparts(client: &Client, sources: &[Shape]) -> Result<Vec<Shape>> {
     in_transaction(client, async {
         let oids = read::named(client, sources).await?;
-        let mut found = read::tables(client, &oids, Need::Columns).await?;
+        let mut found = read::tables(client, read::Selection::Oids(&oids), Need::Columns).await?;
         for shape in &mut found.tables {
             let source = sources.iter().find(|source| source.schema == shape.schema && source.name == shape.name);
             let source =
@@ -143,17 +147,13 @@ pub(crate) async fn counterparts(client: &Client, sources: &[Shape]) -> Result<V
 /// # Errors
 /// Config if the table differs from what Teleport creates.
 pub(crate) async fn teleport_counterpart(client: &Client) -> Result<Option<Shape>> {
-    in_transaction(client, async {
-        let Some(oid) = read::kv(client).await? else { return Ok(None) };
-        teleport(client, oid, Need::Scan).await?.all().map(|mut tables| tables.pop())
-    })
-    .await
+    Ok(in_transaction(client, teleport(client, Need::Scan)).await?.all()?.pop())
 }
 
-/// Reads the definition of Teleport's table, which has the object id `oid`. The definition always says that rows are in
+/// Reads the definition of Teleport's table, if there is one. The definition always says that rows are in
 /// binary form. If a server streams rows as text, [`kvrow::Kv::to_binary`] converts them.
-async fn teleport(client: &Client, oid: u32, need: Need) -> Result<Found> {
-    let mut found = read::tables(client, &[oid], need).await?;
+async fn teleport(client: &Client, need: Need) -> Result<Found> {
+    let mut found = read::tables(client, read::Selection::Teleport, need).await?;
     for shape in &mut found.tables {
         kvrow::Kv::of(shape)?;
         shape.flat_key = true;
@@ -191,7 +191,7 @@ fn adopt_key_and_format(shape: &mut Shape, source: &Shape) -> Result<()> {
 /// rows in binary form. Do not call it within a transaction.
 pub(crate) async fn by_oid(client: &Client, oids: &[u32], need: Need, binary: bool) -> Result<Found> {
     in_transaction(client, async {
-        let mut found = read::tables(client, oids, need).await?;
+        let mut found = read::tables(client, read::Selection::Oids(oids), need).await?;
         found.tables.iter_mut().for_each(|shape| set_form(shape, binary));
         Ok(found)
     })

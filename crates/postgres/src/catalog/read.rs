@@ -150,22 +150,32 @@ pub(super) async fn version(client: &Client) -> Result<u32> {
     Ok(get::<i32>(&row, 0)?.unsigned_abs())
 }
 
-/// Returns the object id of Teleport's table `kv`; `None` if no schema of the search path has it. Call it before
-/// [`tables`], which empties the search path.
-pub(super) async fn kv(client: &Client) -> Result<Option<u32>> {
-    get(&one(client, "select to_regclass('kv')::oid").await?, 0)
+/// The tables that a query of the catalog is about. The query calls their object ids `$1`.
+#[derive(Clone, Copy)]
+pub(super) enum Selection<'a> {
+    Oids(&'a [u32]),
+    /// The table `kv` in the search path, if there is one. The server keeps its id, which saves a round trip.
+    Teleport,
 }
 
-/// Returns the object id of Teleport's table `kv`. Fails if no schema of the search path has it.
-pub(super) async fn kv_required(client: &Client) -> Result<u32> {
-    let row = one(client, "select to_regclass('kv')::oid, current_database()::text").await?;
-    get::<Option<u32>>(&row, 0)?.ok_or_else(|| {
-        let database: &str = get(&row, 1).unwrap_or_default();
-        Error::refused(format!(
-            "cannot read database {database:?}: no schema of the search path has a table kv, so this database holds \
-             no Teleport backend; check the database and the search_path in the connection string, or use layout: raw"
-        ))
-    })
+impl Selection<'_> {
+    /// Runs `sql`, in which `$2` stands for `more`.
+    pub(super) async fn query(self, client: &Client, sql: &str, more: &[u32]) -> Result<Vec<Row>> {
+        let (sql, oids) = match self {
+            Self::Oids(oids) => (sql.to_owned(), oids),
+            Self::Teleport => (sql.replace("$1", "current_setting('driftless.kv')::oid[]"), &[][..]),
+        };
+        query(client, &sql, &[&oids, &more]).await
+    }
+}
+
+/// Returns the error for a database without Teleport's table.
+pub(super) async fn no_kv(client: &Client) -> Result<Error> {
+    let database: String = get(&one(client, "select current_database()::text").await?, 0)?;
+    Ok(Error::refused(format!(
+        "cannot read database {database:?}: no schema of the search path has a table kv, so this database holds \
+         no Teleport backend; check the database and the search_path in the connection string, or use layout: raw"
+    )))
 }
 
 /// Returns the object ids of the tables that the patterns cover, and of the tables that inherit from them. A
@@ -262,10 +272,12 @@ pub(super) async fn named(client: &Client, shapes: &[Shape]) -> Result<Vec<u32>>
     Ok(oids)
 }
 
-/// Reads the definitions of the tables `oids`, sorted by name. Empties the search path for the rest of the transaction.
-pub(super) async fn tables(client: &Client, oids: &[u32], need: Need) -> Result<Found> {
-    client.send("set local search_path to ''");
-    let ask = |sql| async move { query(client, sql, &[&oids]).await };
+/// Reads the definitions of `tables`, sorted by name. Empties the search path for the rest of the transaction.
+pub(super) async fn tables(client: &Client, tables: Selection<'_>, need: Need) -> Result<Found> {
+    client.send(
+        "select set_config('driftless.kv', format('{%s}', to_regclass('kv')::oid), true); set local search_path to ''",
+    );
+    let ask = |sql| tables.query(client, sql, &[]);
     let (columns, indexes, constraints, sequences, extensions, tables, types) = tokio::join!(
         ask(COLUMNS),
         ask(INDEXES),
@@ -273,7 +285,7 @@ pub(super) async fn tables(client: &Client, oids: &[u32], need: Need) -> Result<
         ask(SEQUENCES),
         ask(EXTENSIONS),
         ask(TABLES),
-        Types::read(client, oids)
+        Types::read(client, tables)
     );
     let (columns, indexes, constraints, sequences, extensions, tables, types) =
         (columns?, indexes?, constraints?, sequences?, extensions?, tables?, types?);

@@ -7,7 +7,7 @@ use tokio_postgres::Client;
 
 use super::super::name;
 use super::super::shape::{UserType, UserTypeKind};
-use super::read::{get, letter, query};
+use super::read::{Selection, get, letter};
 
 /// Object ids below this value are the same on every server; higher ones may differ.
 const FIRST_UNSTABLE_OID: u32 = 10_000;
@@ -52,7 +52,7 @@ from pg_type t
   left join pg_type b on b.oid = t.typbasetype
   left join pg_collation co on co.oid = t.typcollation
   left join pg_namespace cn on cn.oid = co.collnamespace
-where t.oid = any($1 || array(select atttypid from pg_attribute where attrelid = any($2) and attnum > 0))";
+where t.oid = any($2 || array(select atttypid from pg_attribute where attrelid = any($1) and attnum > 0))";
 
 /// A type, as the catalog describes it.
 #[derive(Clone, Debug, Default)]
@@ -86,14 +86,14 @@ pub(crate) struct Types(BTreeMap<u32, Type>);
 
 impl Types {
     /// Reads the types of the columns of `tables`, and the types that they consist of.
-    pub(crate) async fn read(client: &Client, mut tables: &[u32]) -> Result<Self> {
+    pub(super) async fn read(client: &Client, mut tables: Selection<'_>) -> Result<Self> {
         let (mut types, mut unread) = (BTreeMap::new(), Vec::<u32>::new());
         for _ in 0..MAX_DEPTH {
             unread.retain(|oid| *oid != 0 && !types.contains_key(oid));
-            if unread.is_empty() && tables.is_empty() {
+            if unread.is_empty() && matches!(tables, Selection::Oids([])) {
                 break;
             }
-            let rows = query(client, SQL, &[&unread, &std::mem::take(&mut tables)]).await?;
+            let rows = std::mem::replace(&mut tables, Selection::Oids(&[])).query(client, SQL, &unread).await?;
             unread.clear();
             for row in &rows {
                 let one = of_row(row)?;

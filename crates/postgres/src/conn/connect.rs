@@ -130,6 +130,11 @@ impl Endpoint {
         Ok(session)
     }
 
+    /// Closes the idle sessions. Call it if a session was lost: the others may only seem to be open.
+    pub(crate) fn close_idle(&self) {
+        self.0.pool.clear();
+    }
+
     /// Connects to the database in replication mode.
     pub async fn replication(&self) -> Result<ReplicationConn> {
         let mut conn = self.connect(&WireLogin { replication: true }).await?;

@@ -74,6 +74,11 @@ impl Borrowed {
         }
     }
 
+    /// Takes the session out of the pool for good.
+    pub(crate) fn keep(self) -> Client {
+        self.client
+    }
+
     fn is_usable(&self) -> bool {
         !self.client.is_closed() && Instant::now() < self.expires
     }

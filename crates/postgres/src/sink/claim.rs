@@ -26,9 +26,10 @@ use crate::writer::fence::{HOLD, end_sessions};
 use crate::writer::lane::PgLane;
 use crate::writer::session::{Session, refuse_standby};
 
-/// Takes the lock that serializes the claims of pipeline `$1`. If `$1` is empty, takes the lock for creating driftless'
-/// own tables.
+/// Takes the lock that serializes the claims of pipeline `$1`.
 pub(super) const LOCK: &str = "select pg_advisory_xact_lock(hashtext('driftless'), hashtext($1))";
+/// Takes the lock for creating or dropping Teleport's tables and driftless' own.
+pub(super) const LOCK_TABLES: &str = "select pg_advisory_xact_lock(hashtext('driftless'), hashtext(''))";
 /// LIMIT: timeouts of the transaction in which a claim holds its locks. They are short, so that a suspended process
 /// does not keep the locks for long.
 pub(super) const BEGIN: &str = "begin isolation level read committed; set local synchronous_commit = on; \
@@ -84,8 +85,7 @@ async fn create_tables(session: &Session, layout: Layout) -> Result<()> {
     let client = &session.client;
     let broken = |error| translate(&error, "create the schema `driftless` and its tables in the destination");
     if !ledger::is_complete(client).await? {
-        client.run_all(&[("begin", &[]), (LOCK, &[&""])]).await.map_err(broken)?;
-        client.batch_execute(&format!("{}; commit", ledger::CREATE)).await.map_err(broken)?;
+        client.batch_execute(&format!("begin; {LOCK_TABLES}; {}; commit", ledger::CREATE)).await.map_err(broken)?;
     }
     if layout == Layout::Cluster {
         super::teleport::create_tables(session).await?;
@@ -162,9 +162,10 @@ async fn under_lock(session: &Session, layout: Layout, claim: &Claim) -> Result<
     let known = begun.and(locked).map_err(broken).and(known)?;
     if known.is_none() {
         // Of two new pipelines for one table, the second must see the first.
-        client.rows(LOCK, &[&""]).await.map_err(broken)?;
+        let lock = client.batch_execute(LOCK_TABLES);
         // An operator may have deleted a damaged manifest, and left its lanes.
-        ledger::delete_lanes(client, pipeline).await.map_err(broken)?;
+        let (locked, deleted) = tokio::join!(lock, ledger::delete_lanes(client, pipeline));
+        locked.and(deleted).map_err(broken)?;
     }
     let takeover = decide(session, layout, claim, known.as_ref()).await?;
     // The previous owner may have opened a new session in the meantime.
@@ -207,7 +208,7 @@ pub(crate) async fn swap_control(destination: &Destination, seen: Option<&str>, 
     let (primary, begun, locked, is_complete) = tokio::join!(
         refuse_standby(client),
         client.batch_execute(BEGIN),
-        client.rows(LOCK, &[&""]),
+        client.batch_execute(LOCK_TABLES),
         ledger::is_complete(client)
     );
     if !primary.and(begun.and(locked).map_err(broken)).and(is_complete)? {

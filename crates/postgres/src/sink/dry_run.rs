@@ -27,20 +27,20 @@ const ADVICE: &str = "create what is missing in the destination, or load the sou
 /// refuses.
 ///
 /// # Errors
-/// Any transient error. Also any error of a helper statement, such as `begin` or `rollback`.
+/// Any transient error. Also any error of a rollback.
 pub(crate) async fn dry_run(session: &Session, tables: &[Arc<Shape>]) -> Result<Vec<Finding>> {
     let mut refused = Vec::new();
     for tables in tables.chunks(TABLES_PER_TRANSACTION) {
-        run(session, "begin", "begin a dry run of creating tables").await?;
+        session.client.send("begin");
         for shape in tables {
             let attempt = format!("create table {:?} in the destination", shape.full_name());
-            run(session, "savepoint driftless", &attempt).await?;
+            session.client.send("savepoint driftless");
             let made = match ddl::before_load(shape) {
                 Ok(first) => run(session, &[first, ddl::after_load(shape)].concat().join("; "), &attempt).await,
                 Err(error) => Err(error),
             };
             match made {
-                Ok(()) => run(session, "release driftless", &attempt).await?,
+                Ok(()) => session.client.send("release driftless"),
                 Err(error) if error.fault().is_transient() => return Err(error),
                 Err(error) => {
                     run(session, "rollback to driftless", &attempt).await?;

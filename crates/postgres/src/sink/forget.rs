@@ -40,7 +40,7 @@ async fn remove(client: &Client, pipeline: &PipelineId, seen: &PipelineRecord) -
     let broken = |error| translate(&error, format!("forget pipeline {pipeline}"));
     // Take the locks in the same order as a claim, to avoid a deadlock: first the pipeline's lock, then the lock for
     // creating records.
-    let lock = async { client.run_all(&[(claim::LOCK, &[&pipeline.as_str()]), (claim::LOCK, &[&""])]).await };
+    let lock = async { client.run_all(&[(claim::LOCK, &[&pipeline.as_str()]), (claim::LOCK_TABLES, &[])]).await };
     let (begun, locked, known) = tokio::join!(client.batch_execute(claim::BEGIN), lock, ledger::read(client, pipeline));
     if let Some(record) = begun.and(locked).map_err(broken).and(known)? {
         refuse_if_claimed(pipeline, seen, &record)?;

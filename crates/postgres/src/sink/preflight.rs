@@ -6,7 +6,7 @@ use driftless_core::error::{Fault, Result};
 use driftless_core::model::{Claim, Finding, Layout, Table};
 
 use super::{build, dry_run, ledger, teleport};
-use crate::conn::translate;
+use crate::conn::Query;
 use crate::kvrow;
 use crate::writer::destination::Destination;
 use crate::writer::locks;
@@ -22,8 +22,7 @@ pub async fn preflight(
     load: bool,
 ) -> Result<Vec<Finding>> {
     let session = Session::open(destination).await?;
-    let timeout = session.client.batch_execute(locks::SET_READ_TIMEOUT).await;
-    timeout.map_err(|error| translate(&error, "inspect the destination's tables"))?;
+    session.client.send(locks::SET_READ_TIMEOUT);
     let mut refused = Vec::new();
     let known = ledger::inspect(&session.client, &claim.pipeline).await?;
     // Only a claim cares whether the owner has restarted in the meantime.

@@ -12,8 +12,6 @@ use crate::{ddl, kvrow};
 
 /// The version of Teleport's schema that driftless knows.
 const VERSION: i32 = 2;
-/// Takes the lock for creating Teleport's tables. The same lock guards the creation of driftless' own tables.
-const LOCK: &str = "select pg_advisory_xact_lock(hashtext('driftless'), hashtext(''))";
 
 /// Records in the checkpoint of every lane that writes to table `$1` that the table was replaced.
 const REPLACED: &str = "insert into driftless.position (pipeline, lane, partition, position) \
@@ -34,7 +32,7 @@ pub(crate) async fn create_tables(session: &Session) -> Result<()> {
     }
     let broken = |error| translate(&error, "create Teleport's tables in the destination");
     let client = &session.client;
-    client.run_all(&[("begin", &[]), (LOCK, &[])]).await.map_err(broken)?;
+    client.run_all(&[("begin", &[]), (super::claim::LOCK_TABLES, &[])]).await.map_err(broken)?;
     if Target::find(session, schema, "kv").await?.is_none() {
         let shape = kvrow::shape(schema);
         let statements = [ddl::before_load(&shape)?, ddl::after_load(&shape)].concat();

@@ -94,7 +94,7 @@ impl Bindings {
         }
     }
 
-    async fn target(&mut self, session: &Session, schema: &str, name: &str) -> Result<Arc<Target>> {
+    pub(super) async fn target(&mut self, session: &Session, schema: &str, name: &str) -> Result<Arc<Target>> {
         let full = name::text(schema, name);
         if let Some(known) = self.targets.iter().find(|target| target.name == full) {
             return Ok(Arc::clone(known));

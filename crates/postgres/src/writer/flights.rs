@@ -20,7 +20,7 @@ use super::pipeline::Failure;
 use super::{Done, Job};
 
 /// LIMIT: commits in flight. The second commit is sent while the server makes the first one durable. A third commit
-/// would only wait.
+/// would only wait: one full commit is larger than TCP's window.
 pub(crate) const IN_FLIGHT: usize = 2;
 
 /// A commit that was sent, or that waits for earlier ones.
@@ -47,6 +47,7 @@ enum Outcome {
 
 /// Runs the jobs of a lane until the channel is closed.
 pub(super) async fn work(mut lane: PgLane, mut jobs: mpsc::UnboundedReceiver<Job>) {
+    lane.warm_up().await;
     let mut flights = VecDeque::new();
     loop {
         let job = tokio::select! {

@@ -22,6 +22,7 @@ use super::session::{Session, unsigned};
 use super::sort::Sorted;
 use super::target::refuse_unlogged;
 use super::{fence, sql, types};
+use crate::conn::Query;
 use crate::conn::translate;
 
 /// Whether a partition of a checkpoint is the mark `Settled`, which means that the copy has become consistent.
@@ -90,6 +91,14 @@ impl PgLane {
         }
     }
 
+    /// Looks up Teleport's table while the lane is still idle, so that the first change does not wait for that.
+    pub(crate) async fn warm_up(&mut self) {
+        if let (Some(session), Layout::Cluster) = (&self.session, self.destination.layout) {
+            // The first commit would try again, and report the error.
+            drop(self.bindings.target(session, &session.schema, "kv").await);
+        }
+    }
+
     /// Commits changes together with their checkpoint: see [`driftless_core::sink::Writer::commit`].
     pub(crate) async fn commit(&mut self, commit: &Commit) -> Result<()> {
         self.record_commit(commit);
@@ -147,6 +156,7 @@ impl PgLane {
                 self.staged = Staged::Lost;
             }
             self.session = None;
+            self.destination.endpoint.close_idle();
             let session = Session::open(&self.destination).await?;
             // A crash of the server empties unlogged tables.
             refuse_unlogged(&session, &self.destination).await?;
@@ -449,8 +459,8 @@ impl PgLane {
         self.ready().await?;
         let Some(session) = &self.session else { return Err(fence::fenced(&self.pipeline, self.lane)) };
         let text = "select number from driftless.lane where pipeline = $1 and lane = $2 and epoch = $3";
-        let found = session.client.query_opt_scalar(text, &[&self.pipeline, &self.lane, &self.epoch]).await;
-        let found = found.map_err(|error| translate(&error, "read the lane's record"))?;
+        let found = session.client.values(text, &[&self.pipeline, &self.lane, &self.epoch]).await;
+        let found = found.map_err(|error| translate(&error, "read the lane's record"))?.pop();
         self.number = unsigned(found.ok_or_else(|| fence::fenced(&self.pipeline, self.lane))?)?;
         match self.commit_state(number)? {
             CommitState::Landed => Ok(()),

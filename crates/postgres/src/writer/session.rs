@@ -94,7 +94,7 @@ impl Session {
     /// # Errors
     /// Transient if the server is a standby, otherwise the server's error.
     pub(crate) async fn open(destination: &Destination) -> Result<Self> {
-        let client = destination.endpoint.session(&conn::Session::WRITE).await?;
+        let client = destination.endpoint.borrow_as(conn::Session::WRITE).await?.keep();
         let broken = |error| translate(&error, "set up a session at the destination");
         let names: Vec<&str> = PRIVILEGED.iter().map(|(name, _)| *name).collect();
         let (prepared, logs_parameters, primary, row, settings) = tokio::join!(
