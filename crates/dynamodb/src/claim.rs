@@ -15,6 +15,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::ledger::Takeover;
 use driftless_core::model::{Claim, LaneRecord, PipelineId, Slice};
 use driftless_core::source::Fut;
+use futures_util::{TryStreamExt as _, stream};
 
 use crate::change::Change;
 use crate::connect::{Access, is_transient};
@@ -170,12 +171,15 @@ async fn write(access: &Access, attempt: &str, actions: Vec<TransactWriteItem>) 
 }
 
 async fn remove(access: &Access, pipeline: &PipelineId, records: impl Iterator<Item = &String>) -> Result<()> {
-    for record in records {
-        let (table, key) = (&access.options().checkpoints, ledger::key(pipeline.as_str(), record));
-        let delete = |client: Client| client.delete_item().table_name(table).set_key(Some(key.clone())).send();
-        access.send("delete old checkpoint records", delete).await?;
-    }
-    Ok(())
+    /// LIMIT: deletes in flight. Each needs a connection.
+    const AT_ONCE: usize = 8;
+    stream::iter(records.cloned().map(Ok).collect::<Vec<_>>())
+        .try_for_each_concurrent(AT_ONCE, |record| async move {
+            let (table, key) = (&access.options().checkpoints, ledger::key(pipeline.as_str(), &record));
+            let delete = |client: Client| client.delete_item().table_name(table).set_key(Some(key.clone())).send();
+            access.send("delete old checkpoint records", delete).await.map(drop)
+        })
+        .await
 }
 
 /// Increments the keepalive counter of the lane `number`. Takes the lane's epoch from `stored`.

@@ -57,6 +57,7 @@ pub(crate) async fn find_checkpoint_table(access: &Access) -> Result<Option<Desc
 pub(crate) async fn checkpoint_table(access: &Access) -> Result<()> {
     let name = &access.options().checkpoints;
     match find_checkpoint_table(access).await? {
+        Some(found) if found.ready => Ok(()),
         Some(_) => wait(access, name).await.map(drop),
         None => make(access, name, &checkpoint_shape()).await.map(drop),
     }
@@ -85,9 +86,9 @@ pub(crate) async fn find_data_table(access: &Access, shape: &Shape) -> Result<Op
 pub(crate) async fn data_table(access: &Access, shape: &Shape) -> Result<String> {
     let name = access.table();
     let table = match find_data_table(access, shape).await? {
-        Some(_) => {
+        Some(found) => {
             warn_if_expiry_differs(access, shape).await;
-            wait(access, name).await?
+            if found.ready { found } else { wait(access, name).await? }
         }
         None => {
             let paid = shape.clone().with_billing(&access.options().capacity);

@@ -118,10 +118,9 @@ impl Records for Tables {
     /// A missing table in Teleport's layout is created here. A missing raw table is created later, once the source has
     /// described it.
     async fn open(&self, create: bool) -> Result<()> {
-        if create {
-            create::checkpoint_table(&self.access).await?;
-        }
-        let mut id = self.find().await?;
+        let checkpoints = async { if create { create::checkpoint_table(&self.access).await } else { Ok(()) } };
+        let (checkpoints, id) = tokio::join!(Box::pin(checkpoints), Box::pin(self.find()));
+        let mut id = checkpoints.and(id)?;
         if create && !self.is_raw() {
             id = create::data_table(&self.access, &Shape::teleport(None)).await?;
         }
