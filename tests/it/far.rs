@@ -52,7 +52,7 @@ impl Remote {
 
     fn etcd(items: &[Item]) -> Self {
         let (certificates, plain) = (Certificates::generate(), format!("http://127.0.0.1:{}", port::free()));
-        let options = &["--bcrypt-cost=4", "--auth-token-ttl=3600"];
+        let options = &["--bcrypt-cost=4", "--auth-token-ttl=3600", "--quota-backend-bytes=8000000000"];
         let setup = Setup { certificates: Some(&certificates), mutual: true, options, ..Setup::default() };
         let server = Box::leak(Box::new(Etcd::start("far", Release::usual(), &setup)));
         server.replace(&server.url(), &format!("{},{plain}", server.url()));
@@ -128,7 +128,8 @@ fn source(kind: &str, rows: u64) -> Remote {
 }
 
 /// Goes through [`STEPS`] with the side `far` behind a `round_trip`. Each step includes the program's start.
-fn story(kind: &str, far: &str, round_trip: Duration, rows: u64) -> [Cost; 6] {
+/// Calls `done` with each cost as soon as it is known.
+fn story(kind: &str, far: &str, round_trip: Duration, rows: u64, mut done: impl FnMut(Cost)) {
     let (source, sink) = (source(kind, rows), Remote::new(kind, None));
     let site = Site::new("far", &format!("name: far-{far}\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml()));
     // With the short periods of other tests, polls would be most of the round trips.
@@ -149,10 +150,13 @@ fn story(kind: &str, far: &str, round_trip: Duration, rows: u64) -> [Cost; 6] {
         source.side.assert_in(&sink.side);
         cost
     };
-    let (check, snapshot) = (command("check"), catch_up());
+    done(command("check"));
+    done(catch_up());
     source.add("/nodes/", rows);
-    let (backlog, verify, mut planned) = (catch_up(), command("verify"), None);
-    let comparison = measure(link, || planned = Some(Planned::start(&site)));
+    done(catch_up());
+    done(command("verify"));
+    let mut planned = None;
+    done(measure(link, || planned = Some(Planned::start(&site))));
     if far == "dst" && rows >= CHANGES && kind != "dynamodb" {
         let mut all = delays(&source, &sink);
         all.sort_by(f64::total_cmp);
@@ -163,14 +167,12 @@ fn story(kind: &str, far: &str, round_trip: Duration, rows: u64) -> [Cost; 6] {
     }
     // The servers write until the moment at which they are stopped.
     source.side.set("/last", "1");
-    let downtime = measure(link, || assert_eq!(planned.as_mut().unwrap().answer("yes")["promoted"], true));
+    done(measure(link, || assert_eq!(planned.as_mut().unwrap().answer("yes")["promoted"], true)));
     assert_eq!(planned.unwrap().exit_code(), Some(0));
     assert_eq!(sink.side.keys("/last").len(), 1);
-    let costs = [check, snapshot, backlog, verify, comparison, downtime];
     if let Side::Pg(db) = &source.side {
         db.run("select pg_drop_replication_slot(slot_name) from pg_replication_slots");
     }
-    costs
 }
 
 const CHANGES: u64 = 10_000;
@@ -225,8 +227,8 @@ fn delays(source: &Remote, sink: &Remote) -> Vec<f64> {
 /// The budgets leave two fifths of room, because a busy machine adds polls, and pulls requests apart.
 fn assert_within(kind: &str, budgets: [[[u64; 2]; 6]; 2]) {
     for (far, budget) in ["src", "dst"].into_iter().zip(budgets) {
-        let spent =
-            story(kind, far, Duration::from_millis(20), 100).map(|(_, spent)| [spent.connections, spent.round_trips]);
+        let mut spent = Vec::new();
+        story(kind, far, Duration::from_millis(20), 100, |(_, one)| spent.push([one.connections, one.round_trips]));
         let is_within = spent.as_flattened().iter().zip(budget.as_flattened()).all(|(spent, most)| spent <= most);
         println!("{kind} with a far {far}: {spent:?}");
         assert!(is_within, "{STEPS:?} may take {budget:?}");
@@ -238,8 +240,8 @@ fn postgresql_keeps_its_budget_of_round_trips() {
     assert_within(
         "postgresql",
         [
-            [[5, 65], [11, 145], [7, 60], [3, 30], [8, 130], [3, 65]],
-            [[6, 100], [7, 90], [7, 85], [3, 30], [17, 165], [5, 65]],
+            [[5, 55], [11, 130], [7, 60], [3, 25], [8, 120], [3, 60]],
+            [[6, 75], [6, 70], [6, 65], [3, 25], [16, 125], [5, 55]],
         ],
     );
 }
@@ -251,6 +253,17 @@ fn etcd_keeps_its_budget_of_round_trips() {
         [
             [[4, 30], [3, 40], [3, 30], [3, 15], [6, 65], [3, 40]],
             [[4, 35], [3, 40], [3, 35], [3, 15], [3, 65], [2, 30]],
+        ],
+    );
+}
+
+#[test]
+fn dynamodb_keeps_its_budget_of_round_trips() {
+    assert_within(
+        "dynamodb",
+        [
+            [[14, 40], [12, 90], [9, 40], [8, 40], [18, 115], [6, 40]],
+            [[6, 30], [10, 100], [10, 80], [9, 20], [38, 155], [12, 85]],
         ],
     );
 }
@@ -324,8 +337,11 @@ fn seconds_beside_the_peers() {
                 println!("PROVE 12.1 {kind}, {rows} items, {millis} ms, {what}: {seconds:.1} s, {counts}{more}");
             };
             let side = |far| {
-                let costs = story(kind, far, round_trip, rows);
-                STEPS.iter().zip(costs).for_each(|(step, cost)| print(&format!("far {far}, {step}"), cost, ""));
+                let mut costs = Vec::new();
+                story(kind, far, round_trip, rows, |cost| {
+                    print(&format!("far {far}, {}", STEPS[costs.len()]), cost, "");
+                    costs.push(cost);
+                });
                 costs
             };
             // The servers of a thread end with it.
