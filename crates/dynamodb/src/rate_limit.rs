@@ -14,6 +14,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 const FIRST: Duration = Duration::from_millis(20);
 /// LIMIT: the longest pause before a request while the service throttles.
 const LONGEST: Duration = Duration::from_secs(2);
+/// LIMIT: how long unused units stay available in any case. Otherwise each round trip to a far table would come on top
+/// of the pause that its units cost.
+const ROUND_TRIP: Duration = Duration::from_millis(250);
 
 /// The rate limit that all users of one table share.
 #[derive(Debug)]
@@ -74,7 +77,7 @@ impl RateLimit {
         }
         if let Some(limit) = state.limit {
             let cost = Duration::try_from_secs_f64(units.max(0.0) / f64::from(limit.max(1))).unwrap_or(LONGEST);
-            state.next_at = state.next_at.max(ago(state.burst)) + cost;
+            state.next_at = state.next_at.max(ago(state.burst.max(ROUND_TRIP))) + cost;
         }
     }
 
