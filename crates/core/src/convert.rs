@@ -115,6 +115,11 @@ pub trait Converter: Send + Sync {
         Some(row.op == Op::Patch || matches!(self.expires(row, from_sink), Ok(false)))
     }
 
+    /// Returns whether a put or a patch of the source leaves a value that its application cannot read.
+    fn is_garbled(&self, _row: Row<'_>) -> bool {
+        false
+    }
+
     /// Returns the value of `row`, if it has one and the cluster may depend on that one item.
     fn vital_value(&self, _row: Row<'_>, _from_sink: bool) -> Option<Vec<u8>> {
         None

@@ -84,7 +84,7 @@ pub struct Brake {
     threshold: Threshold,
     classes: BTreeMap<String, ClassCensus>,
     vital: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// The seconds of the last [`WINDOW`] in which an item without expiry was overwritten, each with its first time.
+    /// The seconds of the last [`WINDOW`] with an overwrite that may be damage, each with its first time.
     overwrites: BTreeMap<i64, Micros>,
     /// While this is false, the brake only keeps its census.
     pub is_armed: bool,
@@ -186,7 +186,10 @@ impl Brake {
                 None => {}
             }
         }
-        if let Some(at) = at.filter(|_| overwrites) {
+        // Items with an expiry are overwritten all the time.
+        let garbles =
+            || stays == Some(false) && matches!(row.op, Op::Put | Op::Patch) && self.converter.is_garbled(row);
+        if let Some(at) = at.filter(|_| overwrites || garbles()) {
             self.overwrites.entry(at / 1_000_000).and_modify(|first| *first = at.min(*first)).or_insert(at);
             while let Some(oldest) = self.overwrites.first_entry().filter(|oldest| at - oldest.get() > WINDOW) {
                 oldest.remove();

@@ -20,6 +20,7 @@ use uuid::Uuid;
 use crate::authority::{Authority, Keys};
 use crate::filter::classes;
 use crate::freeze::WritingRole;
+use crate::resource;
 use crate::vital::{NAME, NEEDED, Vitals};
 
 /// The prefix of the authorities' keys. For authorities that are not in use, `deactivated/` follows it.
@@ -45,9 +46,9 @@ pub struct Contents {
     pub items: Option<u64>,
     /// Number of items of each class, such as `roles`.
     pub classes: BTreeMap<String, u64>,
-    /// Number of resources that are no JSON objects, as after an encryption by ransomware.
+    /// The name of a resource that is no JSON object, as after an encryption by ransomware.
     #[serde(skip)]
-    pub unreadable: u64,
+    pub garbled: Option<String>,
 }
 
 impl Contents {
@@ -94,9 +95,8 @@ impl Contents {
         *self.items.get_or_insert(0) += 1;
         let class = classes::of(row.key).map_or("other", |known| known.class.name());
         *self.classes.entry(class.to_owned()).or_default() += 1;
-        if crate::resource::is_resource(row.key) {
-            let is_object = |value: &[u8]| matches!(value.trim_ascii(), [b'{', .., b'}']);
-            self.unreadable += u64::from(!matches!(bodies.value(row), Ok(Some(value)) if is_object(&value)));
+        if self.garbled.is_none() && resource::is_garbled(row, bodies) {
+            self.garbled = Some(resource::name(row.key, false));
         }
         let authority = std::str::from_utf8(row.key).ok().and_then(|key| key.strip_prefix(AUTHORITIES));
         if row.key != NAME && authority.is_none() {
@@ -121,7 +121,7 @@ impl Contents {
         if self.cluster.is_empty() {
             (self.cluster, self.id) = (other.cluster, other.id);
         }
-        self.unreadable += other.unreadable;
+        self.garbled = self.garbled.or(other.garbled);
         self.authorities.extend(other.authorities);
         self.items = self.items.into_iter().chain(other.items).reduce(|one, other| one + other);
         for (class, count) in other.classes {

@@ -123,6 +123,10 @@ impl Converter for Items {
         self.side(from_sink).expires(row).map_or(Some(false), |expires| expires.map(|expires| !expires))
     }
 
+    fn is_garbled(&self, row: Row<'_>) -> bool {
+        crate::resource::is_garbled(row, &*self.source)
+    }
+
     fn vital_value(&self, row: Row<'_>, from_sink: bool) -> Option<Vec<u8>> {
         vital::is_watched(row.key).then(|| Some(self.side(from_sink).value(row).ok()??.into_owned()))?
     }

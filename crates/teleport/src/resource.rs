@@ -3,8 +3,9 @@
 //! The key alone decides, because a deletion has no value. The keys are those of Teleport's `lib/services/local`. Of
 //! an item that is not listed here, both key and value count as secrets.
 
+use driftless_core::convert::Bodies;
 use driftless_core::convert::columns::text;
-use driftless_core::model::{key_digest, shown};
+use driftless_core::model::{Row, key_digest, shown};
 
 /// What may be a credential in a kind of resource.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -93,9 +94,10 @@ pub fn name(key: &[u8], with_secrets: bool) -> String {
     }
 }
 
-/// Returns whether Teleport keeps a resource, which is a JSON object, under `key`.
-pub(crate) fn is_resource(key: &[u8]) -> bool {
-    parse(key).is_some()
+/// Returns whether `row` has the key of a resource, but a value that is no JSON object, as after an encryption.
+pub(crate) fn is_garbled(row: Row<'_>, bodies: &dyn Bodies) -> bool {
+    let is_object = |value: &[u8]| matches!(value.trim_ascii(), [b'{', .., b'}']);
+    !bodies.value(row).is_ok_and(|value| value.as_deref().is_none_or(is_object)) && parse(row.key).is_some()
 }
 
 /// Returns whether the value under `key` is known to hold no credential.

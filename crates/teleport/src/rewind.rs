@@ -69,9 +69,8 @@ impl Rewind {
             return false;
         }
         self.bots.extend(bot(row.key).filter(|_| earlier.is_some()).map(|name| format!("bot/{name}")));
-        let is_new = earlier.is_none() && !self.kept_locks.contains(row.key);
-        // Damage that has overwritten a lock must not replace it.
-        let keeps = class(row.key) == Some(Class::Locks) && (is_new || vital::resource(&value)["kind"] == "lock");
+        // Damage may have overwritten a lock, or renamed it.
+        let keeps = class(row.key) == Some(Class::Locks) && vital::resource(&value)["kind"] == "lock";
         self.kept_locks.extend(keeps.then(|| row.key.to_vec()));
         keeps
     }

@@ -384,10 +384,9 @@ fn check_contents(route: &Route, receipt: &mut Receipt) {
         ));
     }
     let is_checked = !receipt.catches_up() && receipt.contents.items.is_some();
-    let count = receipt.contents.unreadable;
-    if is_checked && count > 0 && (receipt.at.is_some() || receipt.held.is_some()) {
-        receipt
-            .warn(format!("Teleport cannot read {count} of this state's resources; the damage may have begun earlier"));
+    let is_after_damage = is_checked && (receipt.at.is_some() || receipt.held.is_some());
+    if let Some(name) = receipt.contents.garbled.as_ref().filter(|_| is_after_damage) {
+        receipt.warn(format!("Teleport cannot read {name}, and perhaps more; the damage may have begun earlier"));
     }
     for class in [Class::Roles, Class::Users].map(Class::name) {
         if is_checked && !receipt.contents.classes.contains_key(class) {

@@ -149,6 +149,7 @@ fn an_overwrite_has_begun_with_the_first_one_of_the_last_five_minutes() {
     for (earlier, last, began) in [
         (at(200, garbage("/roles/1")), garbage(HOST), 200),
         (at(200, garbage("/authorities/db/root")), garbage(NAME), 200),
+        (Change { expires: true, ..at(200, garbage("/tokens/short")) }, garbage(HOST), 200),
         (at(99, garbage("/roles/1")), garbage(HOST), 400),
         (at(200, garbage("/roles/new")), garbage(HOST), 400),
         (at(200, each(Op::Put, "/nodes/", 0..1, 0)), garbage(HOST), 400),

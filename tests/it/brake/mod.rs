@@ -203,11 +203,12 @@ fn the_printed_time_lies_before_an_overwrite_that_goes_key_by_key() {
     let (case, _running) = Case::sqlite("held-ransom", "");
     let (site, before, _) = (&case.site, case.sink.dump(now_us()), case.moment());
     (0..3).for_each(|n| case.source.set(&user(n), "planted-ransom"));
+    case.source.set("/locks/old.enc", "planted-ransom");
     site.until_caught_up(PATIENCE);
     let too_late = case.moment();
     case.source.set(HOST, "planted-ransom");
     let hold = held(site);
-    assert_says(&site.run("promote", &["--at", &too_late, "--dry-run"]), 0, &["cannot read 3 of"]);
+    assert_says(&site.run("promote", &["--at", &too_late, "--dry-run"]), 0, &["Teleport cannot read"]);
     site.done("promote", &["--at", hold["before"].as_str().unwrap()]);
     assert_same(&before, &case.sink.dump(now_us()));
 }
