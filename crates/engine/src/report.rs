@@ -269,6 +269,10 @@ pub(crate) fn consistency(pipeline: &str, consistent: bool) {
     }
 }
 
+pub(crate) fn unconfirmed(pipeline: &str) {
+    tracing::info!(pipeline, "following the stream; older changes may still wait behind a quiet stretch");
+}
+
 /// Updates the gauges from the status, once a second.
 pub fn status(gauges: &Gauges, status: &Status) {
     gauges.consistent.set(if status.is_known_consistent() { 1.0 } else { 0.0 });

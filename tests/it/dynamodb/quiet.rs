@@ -95,3 +95,19 @@ fn a_comparison_confirms_the_replica_and_the_lag_stays_an_estimate() {
     let text = site.run("status", &[]).stdout;
     assert!(text.contains("~0.0 s") && text.contains("quiet stretch") && !text.contains("up to date"), "{text}");
 }
+
+#[test]
+fn neither_the_probe_nor_the_log_vouches_for_a_replica_that_may_lack_a_change() {
+    let story = Story::new(10, 100, 0);
+    story.assert_consistent_with("revoked");
+    let (Story { source, sink, site }, listen) = (&story, driftless_testkit::port::address());
+    let src = source.yaml(", stream_settle: 100ms, reader_budget: 8");
+    site.configure(&format!("listen: {listen}\nsrc: {src}\ndst: {}\n", sink.yaml()));
+    source.service.advance(20 * HOUR);
+    source.put("/users/ann", b"locked", None);
+    let claims = || site.log().matches("is consistent").count();
+    let (before, _running) = (claims(), site.start("run", &[]));
+    site.until("the stream seems to have ended", PATIENCE, |status| status["state"] == "following");
+    assert!(driftless_testkit::program::get(listen, "/readyz").unwrap().starts_with("HTTP/1.1 503"));
+    assert_eq!((claims(), story.value("/users/ann")), (before, "revoked".into()));
+}

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Batch, Checkpoint, CheckpointEntry, Hold, Op, Position, Table, WalkId};
-use driftless_core::source::{Fut, Tail};
+use driftless_core::source::{Evidence, Fut, Tail};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::claimed_lanes::{ClaimedLanes, Event};
@@ -395,7 +395,10 @@ fn declare_consistent(claimed: &mut ClaimedLanes<'_>, consistency: &mut Consiste
         return false;
     }
     *consistency = Consistency::Done;
-    report::consistency(claimed.pipeline.settings.id.as_str(), true);
+    match claimed.pipeline.source.feed().map(|feed| feed.evidence) {
+        Some(Evidence::Unconfirmed) => report::unconfirmed(claimed.pipeline.settings.id.as_str()),
+        _ => report::consistency(claimed.pipeline.settings.id.as_str(), true),
+    }
     claimed.pipeline.status.update(|status| {
         status.consistent = true;
         status.is_settled = true;
