@@ -25,8 +25,9 @@ use crate::read::KeyReader;
 const AT_ONCE: usize = 16;
 /// LIMIT: a [`Job`] with fewer keys than this also takes the keys of the next renewed lease, to save round trips.
 const KEYS_PER_JOB: usize = 1_000;
-/// LIMIT: bytes of rows that are read at once.
-const PAGE_BYTES: usize = 1 << 20;
+/// LIMIT: bytes of rows that are read at once. A new stream reports no head until it has scanned all keys for leases,
+/// one page in each round trip.
+const PAGE_BYTES: usize = 2 << 20;
 /// Pause before the next read if the cluster did not answer.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// LIMIT: keys in `Refresh::touched`. While a read runs, driftless remembers each key that the stream delivers, to drop
