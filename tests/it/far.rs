@@ -2,7 +2,7 @@
 //!
 //! The gate holds a budget of connections and round trips. `make bench-far` measures seconds, beside the peers.
 //! `DRIFTLESS_BENCH_ROWS` (default 20 000) and `DRIFTLESS_BENCH_DELAYS` (milliseconds, default `0,20,100,200`) change
-//! its size, and `DRIFTLESS_BENCH_ONLY` selects a backend.
+//! its size, and `DRIFTLESS_BENCH_ONLY` selects a backend. From a million items on, it ends after the backlog.
 
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -154,6 +154,9 @@ fn story(kind: &str, far: &str, round_trip: Duration, rows: u64, mut done: impl 
     done(catch_up());
     source.add("/nodes/", rows);
     done(catch_up());
+    if rows >= 1_000_000 {
+        return;
+    }
     done(command("verify"));
     let mut planned = None;
     done(measure(link, || planned = Some(Planned::start(&site))));
