@@ -103,7 +103,8 @@ fn neither_the_probe_nor_the_log_vouches_for_a_replica_that_may_lack_a_change() 
     let (Story { source, sink, site }, listen) = (&story, driftless_testkit::port::address());
     let src = source.yaml(", stream_settle: 100ms, reader_budget: 8");
     site.configure(&format!("listen: {listen}\nsrc: {src}\ndst: {}\n", sink.yaml()));
-    source.service.advance(20 * HOUR);
+    // After four hours the shard would be closed, and its end known.
+    source.service.advance(3 * HOUR);
     source.put("/users/ann", b"locked", None);
     let claims = || site.log().matches("is consistent").count();
     let (before, _running) = (claims(), site.start("run", &[]));
