@@ -21,9 +21,6 @@ use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_engine::plan;
 use driftless_engine::reason::Reason;
 use driftless_teleport::cluster::{self, Contents};
-use driftless_teleport::filter::classes::Class;
-use driftless_teleport::filter::rules::Rules;
-use driftless_teleport::vital::NEEDED;
 use futures_util::future::try_join_all;
 use jiff::Timestamp;
 
@@ -38,10 +35,11 @@ use crate::ops::reasons::Reasons;
 use crate::ops::route::Route;
 use crate::ops::status::Seen;
 use crate::ops::view::{State, View, was_consistent};
-use crate::ops::{direction, owner, pins, shared, standby, status, watch};
+use crate::ops::{direction, owner, shared, standby, status, watch};
 
 pub(crate) mod catch_up;
 mod held;
+mod objections;
 mod planned;
 pub(crate) mod promotion;
 mod receipt;
@@ -141,7 +139,7 @@ impl Replica {
             own_epoch: None,
         };
         replica.review_hold(config).await?;
-        check_contents(&route, &mut replica.receipt);
+        objections::check_contents(&route, &mut replica.receipt);
         let (complete, is_estimate) = match &replica.earlier {
             Some(earlier) if earlier.is_complete => {
                 (Some(earlier.at.as_microsecond()), slices[0].src.traits().lacks_commit_times)
@@ -237,7 +235,7 @@ async fn observe(
     if route.is_cluster() {
         let remedy = |why| format!("{why}; if it was whole earlier, `--at TIME` brings that state back");
         receipt.refusals.extend(receipt.contents.refusals().into_iter().map(remedy));
-        check_filters(&slices[0], &mut receipt);
+        objections::check_filters(&slices[0], &mut receipt);
     }
     for Finding { level, what, advice } in review.findings.into_iter().filter(|finding| finding.level >= Level::Warning)
     {
@@ -369,44 +367,6 @@ async fn contents(route: &Route) -> Result<Contents> {
     }
     let [_, codec] = &route.codecs;
     cluster::read_with_timeout(&*route.whole_sink, &**codec, route.timing.limits.answer).await
-}
-
-/// Objects to a cluster that no source will confirm, if it is not the one that this machine knows, or looks harmed.
-fn check_contents(route: &Route, receipt: &mut Receipt) {
-    let known = pins::known(&route.local).filter(|_| !receipt.source_used).unwrap_or_default();
-    let mut replaced = receipt.contents.replaced_since(&known);
-    replaced.retain(|kind| NEEDED.contains(kind));
-    if !replaced.is_empty() {
-        receipt.replica_errors.push(format!(
-            "the replica has other keys than this pipeline first saw, and no rotation explains it: {}; \
-             `promote --at` takes them from the journal",
-            replaced.join(", ")
-        ));
-    }
-    let is_checked = !receipt.catches_up() && receipt.contents.items.is_some();
-    let is_after_damage = is_checked && (receipt.at.is_some() || receipt.held.is_some());
-    if let Some(name) = receipt.contents.garbled.as_ref().filter(|_| is_after_damage) {
-        receipt.warn(format!("Teleport cannot read {name}, and perhaps more; the damage may have begun earlier"));
-    }
-    for class in [Class::Roles, Class::Users].map(Class::name) {
-        if is_checked && !receipt.contents.classes.contains_key(class) {
-            receipt.warn(format!("this state has no {class}; the damage may have begun earlier"));
-        }
-    }
-}
-
-/// Adds a refusal if the pipeline's rules change items, and a warning if they leave items out.
-fn check_filters(pipeline: &Pipeline, receipt: &mut Receipt) {
-    let Rules { include, exclude, drop, profile, rename, replace, pseudonyms: _ } = &pipeline.rules;
-    if profile.is_some() || !rename.is_empty() || !replace.is_empty() {
-        let what =
-            "the pipeline changes items (`profile`, `rename` or `replace`), so the replica cannot replace the source";
-        receipt.refusals.push(what.to_owned());
-    }
-    if !include.is_empty() || !exclude.is_empty() || drop.iter().any(|class| *class != Class::Presence) {
-        let what = "the replica lacks the items that the pipeline leaves out (`include`, `exclude` or `drop`)";
-        receipt.warnings.push(what.to_owned());
-    }
 }
 
 /// Returns the time up to which the replica has every change of a lost source, if it is known, and whether that is an
