@@ -81,7 +81,8 @@ impl Settings for Options {
     }
 
     fn equals(&self, other: &dyn Settings) -> bool {
-        settings_of(other) == Some(self)
+        // The pool is no setting.
+        settings_of::<Self>(other).is_some_and(|other| *self == Self { pool: self.pool.clone(), ..other.clone() })
     }
 
     fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {

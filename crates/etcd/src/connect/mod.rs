@@ -52,7 +52,7 @@ struct Inner {
 }
 
 /// The newest connection of one configured side. A command opens a side many times, and each login takes five round
-/// trips. Clones share it. All are equal, because it is no setting.
+/// trips. Clones share it.
 #[derive(Clone, Default)]
 pub struct RecentConnection(Arc<Mutex<Option<Made>>>);
 
@@ -63,14 +63,6 @@ struct Made {
     index: usize,
     live: Connection,
 }
-
-impl PartialEq for RecentConnection {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for RecentConnection {}
 
 impl std::fmt::Debug for RecentConnection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -21,7 +21,7 @@ use crate::layout::{overlap, span};
 use crate::{Options, Role, body, endpoint};
 
 /// The settings of one side.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct EtcdSettings {
     /// The prefix of every key. In Teleport's layout it begins with a slash. In the raw layout it is exactly as
     /// configured. `None`: this is a raw destination that uses the source's prefix.
@@ -83,7 +83,7 @@ impl Settings for EtcdSettings {
     }
 
     fn equals(&self, other: &dyn Settings) -> bool {
-        settings_of(other) == Some(self)
+        settings_of::<Self>(other).is_some_and(|other| self.prefix == other.prefix && self.options == other.options)
     }
 
     /// Source and destination may be the same cluster if their prefixes do not overlap.

@@ -17,7 +17,7 @@ use crate::conn::Session;
 /// another server.
 const LIFE: Duration = Duration::from_secs(30);
 
-/// Idle sessions. Clones share them. All pools are equal, because a pool is no part of a configuration.
+/// Idle sessions. Clones share them, and only clones are equal.
 #[derive(Clone, Default)]
 pub struct Pool(Arc<Mutex<Vec<Borrowed>>>);
 
@@ -59,8 +59,8 @@ impl Pool {
 }
 
 impl PartialEq for Pool {
-    fn eq(&self, _: &Self) -> bool {
-        true
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
