@@ -98,6 +98,8 @@ impl Sink for SqliteSink {
     }
 }
 
+const WRITE_CONTROL: &str = "write the control record";
+
 impl ControlStore for SqliteSink {
     fn load(&self) -> Fut<'_, Option<String>> {
         const ATTEMPT: &str = "read the control record";
@@ -109,27 +111,39 @@ impl ControlStore for SqliteSink {
     }
 
     fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool> {
-        const ATTEMPT: &str = "write the control record";
         const CREATE: &str =
             "create table if not exists driftless_control (counter integer primary key, record text not null);
             delete from driftless_control";
         let (options, seen, new) = (Arc::clone(&self.options), seen.map(str::to_owned), new.to_owned());
         Box::pin(blocking(move || {
-            let failed = |error| fault(ATTEMPT, error);
+            let failed = |error| fault(WRITE_CONTROL, error);
             let reader = locate(&options, Role::Sink)?;
             make_file(&options)?;
-            let mut connection = connect(&options, ATTEMPT)?;
+            let mut connection = connect(&options, WRITE_CONTROL)?;
             let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(failed)?;
-            let is_as_seen = control_record(&transaction).map_err(failed)? == seen;
+            if control_record(&transaction).map_err(failed)? != seen {
+                return Ok(false);
+            }
             // A pipeline that reads this file must not take this commit for a change by hand.
-            let counter =
-                reader.as_ref().map(|reader| reader.read(ATTEMPT, |view| Ok(view.inside.counter()))).transpose()?;
+            let counter = reader
+                .as_ref()
+                .map(|reader| reader.read(WRITE_CONTROL, |view| Ok(view.inside.counter())))
+                .transpose()?;
             transaction.execute_batch(CREATE).map_err(failed)?;
             transaction
                 .execute("insert into driftless_control values (?1, ?2)", (counter.unwrap_or(0), new))
                 .map_err(failed)?;
-            // Only a write shows that the file or its folder is read-only, which `check_writable` must find.
-            if is_as_seen { transaction.commit() } else { transaction.rollback() }.map(|()| is_as_seen).map_err(failed)
+            transaction.commit().map(|()| true).map_err(failed)
+        }))
+    }
+
+    /// Only a write shows that the file or its folder is read-only. It is rolled back.
+    fn check_writable(&self) -> Fut<'_, ()> {
+        let options = Arc::clone(&self.options);
+        Box::pin(blocking(move || {
+            make_file(&options)?;
+            let write = "begin immediate; create table driftless_probe (unused); rollback";
+            connect(&options, WRITE_CONTROL)?.execute_batch(write).map_err(|error| fault(WRITE_CONTROL, error))
         }))
     }
 }
