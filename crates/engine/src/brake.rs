@@ -15,7 +15,8 @@ use driftless_core::model::{Batch, Damage, Hold, Micros, Op, Row, commit_time};
 use foldhash::quality::FixedState;
 
 /// The time within which deletions add up, in microseconds of commit time: five minutes.
-pub const WINDOW: Micros = 300_000_000;
+pub const WINDOW: Micros = 300 * SECOND;
+const SECOND: Micros = 1_000_000;
 /// LIMIT: keys that the census has of one class; they take 150 KiB. Of a larger class it has a uniform sample, whose
 /// standard error at a threshold of 20 % is at most half a percentage point.
 const SAMPLE: usize = 14_000;
@@ -47,15 +48,15 @@ struct ClassCensus {
 }
 
 impl ClassCensus {
-    /// Returns whether the census had the key already.
+    /// Returns whether the class may have had the key already. That is unknown outside the sample.
     fn insert(&mut self, hash: u64) -> bool {
-        let is_known = hash.leading_zeros() >= self.level && !self.keys.insert(hash);
+        let is_new = hash.leading_zeros() >= self.level && self.keys.insert(hash);
         if self.keys.len() > SAMPLE {
             self.level += 1;
             self.keys.retain(|hash| hash.leading_zeros() >= self.level);
             self.peaks.clear();
         }
-        is_known
+        !is_new
     }
 
     /// Notes that the class had `size` keys until the time `at`.
@@ -77,6 +78,23 @@ impl ClassCensus {
     }
 }
 
+/// When something has happened within the last [`WINDOW`]: each second, with the first time in it.
+#[derive(Clone, Default)]
+struct RecentTimes(BTreeMap<i64, Micros>);
+
+impl RecentTimes {
+    fn note(&mut self, at: Micros) {
+        self.0.entry(at / SECOND).and_modify(|first| *first = at.min(*first)).or_insert(at);
+        while let Some(oldest) = self.0.first_entry().filter(|oldest| *oldest.key() < (at - WINDOW) / SECOND) {
+            oldest.remove();
+        }
+    }
+
+    fn first(&self, now: Micros) -> Option<Micros> {
+        self.0.range((now - WINDOW) / SECOND..).next().map(|(_, first)| *first)
+    }
+}
+
 /// The census of one replica, including the changes that are on their way there.
 #[derive(Clone)]
 pub struct Brake {
@@ -84,8 +102,10 @@ pub struct Brake {
     threshold: Threshold,
     classes: BTreeMap<String, ClassCensus>,
     vital: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// The seconds of the last [`WINDOW`] with an overwrite that may be damage, each with its first time.
-    overwrites: BTreeMap<i64, Micros>,
+    /// Overwrites of items without expiry. The others are overwritten all the time.
+    overwrites: RecentTimes,
+    /// Overwrites that have left a resource unreadable.
+    garbled: RecentTimes,
     /// While this is false, the brake only keeps its census.
     pub is_armed: bool,
 }
@@ -93,8 +113,8 @@ pub struct Brake {
 impl Brake {
     /// Creates the brake of an empty replica. It is not armed.
     pub fn new(converter: Arc<dyn Converter>, threshold: Threshold) -> Self {
-        let (classes, vital, overwrites) = Default::default();
-        Self { converter, threshold, classes, vital, overwrites, is_armed: false }
+        let (classes, vital, overwrites, garbled) = Default::default();
+        Self { converter, threshold, classes, vital, overwrites, garbled, is_armed: false }
     }
 
     /// Notes a row that the replica has (`from_sink`), or a change that it gets without being judged.
@@ -116,7 +136,8 @@ impl Brake {
             let declines = self.classes.values().filter_map(|class| class.decline(at));
             // So has an overwrite of everything. Its first writes look like any others, so none of them is trusted.
             let is_overwrite = matches!((&damage, row.op), (Damage::Source(_), Op::Put | Op::Patch));
-            let overwrites = self.overwrites.values().copied().filter(|then| is_overwrite && at - then <= WINDOW);
+            let overwrites =
+                self.overwrites.first(at).filter(|_| is_overwrite).into_iter().chain(self.garbled.first(at));
             let began = declines.map(|(since, _)| since).chain(overwrites).fold(at, Micros::min);
             batch.truncate_before(deletions.iter().find(|(_, at)| *at >= began).map_or(index, |(first, _)| *first));
             let before = commit_time(began.saturating_sub(1));
@@ -186,13 +207,12 @@ impl Brake {
                 None => {}
             }
         }
-        // Items with an expiry are overwritten all the time.
-        let garbles =
-            || stays == Some(false) && matches!(row.op, Op::Put | Op::Patch) && self.converter.is_garbled(row);
-        if let Some(at) = at.filter(|_| overwrites || garbles()) {
-            self.overwrites.entry(at / 1_000_000).and_modify(|first| *first = at.min(*first)).or_insert(at);
-            while let Some(oldest) = self.overwrites.first_entry().filter(|oldest| at - oldest.get() > WINDOW) {
-                oldest.remove();
+        if let Some(at) = at.filter(|_| matches!(row.op, Op::Put | Op::Patch)) {
+            if overwrites {
+                self.overwrites.note(at);
+            }
+            if (overwrites || stays == Some(false)) && self.converter.is_garbled(row) {
+                self.garbled.note(at);
             }
         }
         (deletes, damage)

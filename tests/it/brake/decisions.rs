@@ -154,9 +154,20 @@ fn an_overwrite_has_begun_with_the_first_one_of_the_last_five_minutes() {
         (at(200, garbage("/roles/new")), garbage(HOST), 400),
         (at(200, each(Op::Put, "/nodes/", 0..1, 0)), garbage(HOST), 400),
         (at(200, garbage("/roles/1")), delete(HOST), 400),
+        (at(200, garbage("/tokens/1")), delete(HOST), 200),
     ] {
         let hold = brake(&cluster()).judge(&mut batch(&[earlier, at(400, last)]), 1).unwrap();
         assert_eq!(hold.before.unwrap().as_microsecond(), began * 1_000_000 - 1);
+    }
+}
+
+#[test]
+fn an_overwrite_counts_outside_the_sample_of_a_large_class() {
+    let large = brake(&[cluster(), each(Op::Put, "/roles/", 0..30_000, 0)].concat());
+    for role in each(Op::Put, "/roles/", 0..20, 0) {
+        let changes =
+            [Change { second: 200, ..role }, Change { second: 400, ..put(HOST, json!("encrypted")).remove(0) }];
+        assert_eq!(large.clone().judge(&mut batch(&changes), 1).unwrap().before.unwrap().as_second(), 199);
     }
 }
 
