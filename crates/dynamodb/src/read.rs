@@ -10,6 +10,7 @@ use aws_sdk_dynamodb::types::{ConsumedCapacity, KeysAndAttributes, ReturnConsume
 use driftless_core::backoff::jitter;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Op};
+use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
 use crate::body::{
@@ -30,9 +31,11 @@ use crate::stream::readers::Servers;
 
 /// LIMIT: keys in one request, set by DynamoDB.
 const AT_ONCE: usize = 100;
-/// LIMIT: the target size, in bytes, of the answer to a lookup by keys. The reader limits the number of keys in each
-/// request to fit this size. DynamoDB itself allows answers of up to 16 MiB.
+/// LIMIT: the target size, in bytes, of the answers to the lookups in flight. The reader limits the number of keys
+/// to fit this size. DynamoDB itself allows answers of up to 16 MiB.
 const ANSWER: usize = 2 << 20;
+/// LIMIT: lookups in flight. Under a rate limit, they ask for at most the keys of half a second.
+const LOOKUPS: usize = 5;
 /// LIMIT: how often to ask again for items that an answer left out.
 const TRIES: u32 = 40;
 
@@ -185,9 +188,13 @@ impl TableReader {
         let mut left: Vec<Attributes> = distinct.into_iter().filter_map(|key| keys.attributes(key).ok()).collect();
         let mut tries = TRIES;
         while !left.is_empty() {
-            let count = (ANSWER / self.large()).clamp(1, AT_ONCE).min(left.len());
-            let now: Vec<_> = left.drain(..count).collect();
-            let unread = self.batch(now, &mut found).await?;
+            let most = self.access.reads().units().map_or(usize::MAX, |units| (units as usize / 2).max(AT_ONCE));
+            let count = (ANSWER / self.large()).clamp(1, most.min(LOOKUPS * AT_ONCE)).min(left.len());
+            let (now, mut unread) = (left.split_off(left.len() - count), Vec::new());
+            for (items, keys) in try_join_all(now.chunks(AT_ONCE).map(|keys| self.batch(keys.to_vec()))).await? {
+                found.extend(items);
+                unread.extend(keys);
+            }
             if !unread.is_empty() {
                 tries -= 1;
                 if tries == 0 {
@@ -201,7 +208,8 @@ impl TableReader {
         Ok(found)
     }
 
-    async fn batch(&self, now: Vec<Attributes>, found: &mut Vec<Attributes>) -> Result<Vec<Attributes>> {
+    /// Returns the items found, and the keys that DynamoDB has left unprocessed.
+    async fn batch(&self, now: Vec<Attributes>) -> Result<(Vec<Attributes>, Vec<Attributes>)> {
         const ATTEMPT: &str = "read items by key";
         self.access.reads().wait().await;
         let request = KeysAndAttributes::builder().set_keys(Some(now)).consistent_read(true).build();
@@ -213,9 +221,8 @@ impl TableReader {
         let mut answer = self.access.send(ATTEMPT, get).await?;
         self.access.reads().consumed(answer.consumed_capacity().iter().map(|part| units(Some(part))).sum());
         let items = answer.responses.take().and_then(|mut tables| tables.remove(self.access.table()));
-        found.extend(items.unwrap_or_default());
         let unread = answer.unprocessed_keys.and_then(|mut tables| tables.remove(self.access.table()));
-        Ok(unread.map(|keys| keys.keys).unwrap_or_default())
+        Ok((items.unwrap_or_default(), unread.map(|keys| keys.keys).unwrap_or_default()))
     }
 
     /// Appends an item to `batch` and returns its key. If another program wrote the item into Teleport's table, leaves
