@@ -282,7 +282,7 @@ pub(crate) fn unready(status: &Status, budget: std::time::Duration) -> Option<St
                 _ if !status.stall.is_zero() || status.difference.is_some() => {
                     return Some(reasons(status).to_string());
                 }
-                _ if !status.consistent || (status.is_unconfirmed() && !status.is_compared) => {
+                _ if !status.was_consistent() => {
                     return Some(because("not consistent yet", &reasons(status)));
                 }
                 None => return Some("the source's newest position is not known yet".to_owned()),

@@ -143,10 +143,12 @@ impl Status {
     /// Returns whether the sink certainly equals a state that the source had, with nothing missing. While the source
     /// does not answer, the sink may lack changes that were never received.
     pub fn is_known_consistent(&self) -> bool {
-        self.consistent
-            && self.silence.is_zero()
-            && self.difference.is_none()
-            && (self.is_compared || !self.is_unconfirmed())
+        self.was_consistent() && self.silence.is_zero()
+    }
+
+    /// Returns the same for the time at which the source last answered.
+    pub fn was_consistent(&self) -> bool {
+        self.consistent && self.difference.is_none() && (self.is_compared || !self.is_unconfirmed())
     }
 
     /// Returns whether old changes may still wait in the source's stream, although the source has reported its end.
@@ -252,6 +254,8 @@ pub struct Lag {
     asked: Option<Duration>,
     /// Request time of the newest head that the frontier has reached.
     covered: Option<Duration>,
+    /// The highest `limit` since the newest head. A pause that was allowed does not turn into silence afterwards.
+    allowed: Duration,
 }
 
 #[derive(Debug)]
@@ -275,6 +279,7 @@ impl Lag {
 
     /// Records a new head, which was requested at `asked` and arrived at `now`.
     pub fn head(&mut self, asked: Duration, now: Duration, head: Checkpoint, limit: Duration) {
+        self.allowed = limit;
         // If the source was silent, its changes may be as old as the last answered request. Count the lag from then.
         let before = self.asked.replace(asked).filter(|before| asked.saturating_sub(*before) > limit);
         if let Some(last) = self.open.back_mut().filter(|last| last.checkpoint == head) {
@@ -310,9 +315,10 @@ impl Lag {
     }
 
     /// Returns for how long the source has not answered, or zero while it answers.
-    pub fn silence(&self, now: Duration, limit: Duration) -> Duration {
+    pub fn silence(&mut self, now: Duration, limit: Duration) -> Duration {
+        self.allowed = self.allowed.max(limit);
         let since = self.asked.map_or(Duration::ZERO, |asked| now.saturating_sub(asked));
-        if since > limit { since } else { Duration::ZERO }
+        if since > self.allowed { since } else { Duration::ZERO }
     }
 }
 
@@ -323,6 +329,16 @@ mod tests {
     use super::*;
 
     const LIMIT: Duration = Duration::from_secs(10);
+
+    #[test]
+    fn an_allowed_pause_is_no_silence_when_the_limit_falls() {
+        let (mut lag, seconds) = (Lag::default(), Duration::from_secs);
+        lag.head(seconds(0), seconds(0), Checkpoint::default(), LIMIT);
+        let silence = [(5, 25), (14, 10), (26, 10)].map(|(now, limit)| lag.silence(seconds(now), seconds(limit)));
+        assert_eq!(silence, [0, 0, 26].map(seconds));
+        lag.head(seconds(30), seconds(30), Checkpoint::default(), LIMIT);
+        assert_eq!(lag.silence(seconds(41), LIMIT), seconds(11));
+    }
 
     #[test]
     fn lag_is_the_age_of_the_oldest_uncovered_head() {
