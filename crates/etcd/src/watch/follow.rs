@@ -173,7 +173,7 @@ impl Follower {
                 self.newest_request = None;
                 // A failed request for the newest revision says nothing about the watch.
                 if let Ok((cluster, revision)) = newest && cluster == self.cluster {
-                    self.health.raise_target(Instant::now(), revision);
+                    self.health.on_newest(Instant::now(), revision);
                 }
             }
             ready = self.ahead.ready(cursor) => match ready {

@@ -35,6 +35,8 @@ pub(crate) struct Health {
     asked: Option<Instant>,
     /// When the oldest unanswered progress request was sent.
     unanswered_since: Option<Instant>,
+    /// The revision after which the watch began.
+    start: i64,
     cursor: i64,
     target: i64,
     /// When the watch fell behind, or last advanced while it was behind.
@@ -57,6 +59,7 @@ impl Health {
             last_answer: now,
             asked: None,
             unanswered_since: None,
+            start: cursor,
             cursor,
             target: cursor,
             behind: None,
@@ -77,6 +80,15 @@ impl Health {
         self.target = self.target.max(revision);
         if self.target > self.cursor && self.behind.is_none() {
             self.behind = Some(now);
+        }
+    }
+
+    /// Notes the cluster's answer that `revision` is its newest. etcd ignores progress requests until it has the first
+    /// revision of the watch (`progressIfSync` in `watchable_store.go`), so until then this answer stands in.
+    pub(crate) fn on_newest(&mut self, now: Instant, revision: i64) {
+        self.raise_target(now, revision);
+        if revision == self.start {
+            self.on_answer(now, revision);
         }
     }
 
@@ -159,6 +171,18 @@ mod tests {
             !matches!(old.next_action(asked + PROGRESS_TIMEOUT), Action::GiveUp(_)),
             "a watch of an old server must be kept without answers"
         );
+    }
+
+    #[test]
+    fn watch_owes_no_answer_before_its_first_revision() {
+        for (newest, is_kept) in [(5, true), (6, false)] {
+            let begin = Instant::now();
+            let mut health = Health::new(begin, 5, true, true, &Timing::default());
+            health.on_answer(begin, newest);
+            health.asked(begin);
+            health.on_newest(begin, newest);
+            assert_eq!(health.next_action(begin + PROGRESS_TIMEOUT) == Action::Ask, is_kept);
+        }
     }
 
     #[test]
