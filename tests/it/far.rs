@@ -16,7 +16,8 @@ use driftless_testkit::program::{Site, has_passed};
 use driftless_testkit::teleport::{Item, PG_SCHEMA, PgDb, uuid};
 use driftless_testkit::until::within;
 use driftless_testkit::{boto, pg, pg_tls, port, scale, timing};
-use etcd_client::{Client, ConnectOptions, GetOptions, Txn, TxnOp, WatchOptions};
+use etcd_client::{Client, ConnectOptions, Txn, TxnOp, WatchOptions};
+use futures_util::{StreamExt as _, stream};
 use serde_json::json;
 
 use crate::planned::Planned;
@@ -98,10 +99,10 @@ impl Remote {
             ))),
             (Side::Etcd(db, _), Some((_, runtime, client))) => {
                 let put = |n| TxnOp::put(db.stored(&key(n)), BASE64_STANDARD.encode([b'x'; 500]), None);
-                for first in (0..count).step_by(10) {
+                runtime.block_on(stream::iter((0..count).step_by(10)).for_each_concurrent(32, |first| async move {
                     let puts: Vec<_> = (first..first + 10).map(put).collect();
-                    runtime.block_on(client.kv_client().txn(Txn::new().and_then(puts))).unwrap();
-                }
+                    client.kv_client().txn(Txn::new().and_then(puts)).await.unwrap();
+                }));
             }
             (Side::Dynamo(db, _), _) => {
                 let item = |n| Item { key: key(n), value: Some(vec![b'x'; 500]), expires: None, revision: uuid(n) };
@@ -319,9 +320,9 @@ fn make_mirror(source: &Remote, prefix: &str, rows: u64) -> Cost {
     command.args(["--user", &format!("root:{}", etcd::PASSWORD), "make-mirror", "--prefix", prefix, &sink.url()]);
     measure(&source.link, || {
         let mut mirror = command.stdout(Stdio::null()).spawn().unwrap();
-        let all = GetOptions::new().with_prefix().with_count_only();
-        let mut count = || runtime.block_on(client.get(prefix, Some(all.clone()))).unwrap().count();
-        let has_all = within(PATIENCE, || count().cast_unsigned() > rows);
+        // It writes one key a revision. Counting the keys would slow it down.
+        let mut revision = || runtime.block_on(client.get(prefix, None)).unwrap().header().unwrap().revision();
+        let has_all = within(PATIENCE, || revision().cast_unsigned() > rows);
         mirror.kill().and_then(|()| mirror.wait()).unwrap();
         assert!(has_all);
     })
