@@ -24,6 +24,14 @@ fn site(hint: &str) -> (Site, SqliteDb) {
     (site, sink)
 }
 
+/// If root runs the test, gives the site's folder to [`SERVICE`].
+fn hand_over(site: &Site) {
+    if rustix::process::geteuid().is_root() {
+        let owned = Command::new("chown").args(["-R", &format!("{SERVICE}:{SERVICE}")]).arg(site.folder()).status();
+        assert!(owned.unwrap().success());
+    }
+}
+
 fn names(folder: &Path) -> Vec<String> {
     fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
 }
@@ -55,8 +63,7 @@ fn root_becomes_the_owner_of_the_state() {
     }
     let (site, sink) = site("owner");
     // `state_dir` does not exist yet, so at first only the folder above it has that owner.
-    let owned = Command::new("chown").args(["-R", &format!("{SERVICE}:{SERVICE}")]).arg(site.folder()).status();
-    assert!(owned.unwrap().success());
+    hand_over(&site);
     // Only root may read the configuration.
     std::os::unix::fs::chown(site.config(), Some(0), Some(0)).unwrap();
     fs::set_permissions(site.config(), Permissions::from_mode(0o600)).unwrap();
@@ -93,11 +100,7 @@ fn root_becomes_the_owner_of_the_state() {
 fn a_lack_of_threads_is_not_called_a_bug() {
     let (mut site, _sink) = site("threads");
     // The limit does not bind root.
-    if rustix::process::geteuid().is_root() {
-        assert!(
-            Command::new("chown").args(["-R", &SERVICE.to_string()]).arg(site.folder()).status().unwrap().success()
-        );
-    }
+    hand_over(&site);
     site.start_within(vec!["prlimit".into(), "--nproc=1".into()]);
     assert_eq!(site.start("run", &[]).ended(PATIENCE).code(), Some(1));
     assert!(site.log().contains("cannot start a thread"), "{}", site.log());
@@ -129,11 +132,7 @@ fn a_linked_subfolder_of_a_destination_is_not_written() {
 #[test]
 fn the_dry_run_fails_when_the_promotion_would() {
     let (site, sink) = site("dry");
-    if rustix::process::geteuid().is_root() {
-        assert!(
-            Command::new("chown").args(["-R", &SERVICE.to_string()]).arg(site.folder()).status().unwrap().success()
-        );
-    }
+    hand_over(&site);
     site.done("clone", &[]);
     fs::remove_dir_all(site.folder().join("src")).unwrap();
     let (state, owner) = (site.folder().join("state"), site.folder().join("state/copy/owner"));
