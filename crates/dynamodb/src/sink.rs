@@ -33,15 +33,16 @@ const SLOTS_EACH: usize = 1;
 const BYTES: usize = 384 << 10;
 /// LIMIT: a commit may always hold this many changes and bytes, however few write units the table has. The table's
 /// burst capacity covers the missing units.
-const LEAST: (usize, usize) = (8, 16 << 10);
+const LEAST: (usize, usize) = (2, 2 << 10);
 
 /// Returns the most changes and bytes that a commit may hold, for a table with `units` write units a second.
 fn commit_limits(units: Option<i64>) -> (usize, usize) {
     // One action writes the lane's own item.
     let most = (ACTIONS - 1 - SLOTS_EACH, BYTES);
     let Some(units) = units.and_then(|units| usize::try_from(units).ok()) else { return most };
-    // An item takes two units for each started KB.
-    ((units / 2).clamp(LEAST.0, most.0), (units / 2 * 1024).clamp(LEAST.1, most.1))
+    // An item takes two units for each started KiB. So each change may cost one KiB more than it has.
+    let changes = (units / 4).clamp(LEAST.0, most.0);
+    (changes, ((units / 2).saturating_sub(changes) << 10).clamp(LEAST.1, most.1))
 }
 
 /// A sink that is one DynamoDB table.

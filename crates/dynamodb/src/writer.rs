@@ -35,9 +35,9 @@ use crate::txn::{
     ACTIONS, Coalesced, incomplete, {self},
 };
 
-/// LIMIT: attempts to send a transaction, some ten seconds in all. That is far less than the ten minutes for which the
-/// service remembers the transaction's token.
-const TRIES: u32 = 12;
+/// LIMIT: for how long a transaction is sent again, before the engine hears of the trouble. That is far less than the ten
+/// minutes for which the service remembers the transaction's token.
+const PATIENCE: Duration = Duration::from_secs(8);
 /// The first pause between two attempts.
 const FIRST: Duration = Duration::from_millis(16);
 /// LIMIT: the longest pause between two attempts.
@@ -251,7 +251,7 @@ impl DynamoLane {
             let of_found = || of_cause(&self.access.at(ATTEMPT), found);
             Ok(Err(if found == cause(&error) { self.access.fault(ATTEMPT, &error) } else { of_found() }))
         };
-        Backoff::new(FIRST, LONGEST).tries(TRIES).retry(attempt, |outcome| matches!(outcome, Ok(Err(_)))).await?
+        Backoff::new(FIRST, LONGEST).within(PATIENCE).retry(attempt, |outcome| matches!(outcome, Ok(Err(_)))).await?
     }
 
     /// Decides what to do about a canceled transaction, by its `reasons`.

@@ -161,3 +161,33 @@ fn lanes_share_the_write_units_of_a_partition() {
     assert!(calls["refused"].as_u64().unwrap() <= 16, "{calls}");
     assert!(cost.contains("the replica costs about $"), "{cost}");
 }
+
+/// A pipeline of 24 items into a table that is provisioned with 40 write units, and serves `served` without a burst.
+fn small_table(served: u32) -> (Site, Side, Side) {
+    let site = Site::new(&format!("dynamodb-small-{served}"), "");
+    let source = Side::sqlite(&site.folder().join("src"), Some(&[]));
+    (0..24).for_each(|n| source.set(&format!("/apps/{n}"), &"x".repeat(1_100)));
+    let sink = Side::dynamo(simulated(&json!({"write_units_per_second": served})), "small", None);
+    let dst =
+        sink.yaml().replace(" }", ", billing_mode: provisioned, read_capacity_units: 99, write_capacity_units: 40 }");
+    site.configure(&format!("src: {}\ndst: {dst}\nlanes: 1\n", source.yaml()));
+    (site, source, sink)
+}
+
+#[test]
+fn a_commit_fits_the_write_units_of_one_second() {
+    let (site, source, sink) = small_table(40);
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    source.assert_in(&sink);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_table_that_takes_no_commit_says_why_and_holds_up_no_stop() {
+    let (site, _source, _sink) = small_table(20);
+    site.timing("stop_grace=1s");
+    let running = site.start("run", &[]);
+    site.until("the refusal is shown", Duration::from_secs(25), |status| status.to_string().contains("capacity"));
+    running.stop(Duration::from_secs(25));
+}
