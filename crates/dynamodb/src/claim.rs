@@ -9,9 +9,9 @@
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::operation::transact_write_items::TransactWriteItemsError;
 use aws_sdk_dynamodb::types::{AttributeValue, Delete, TransactWriteItem};
-use driftless_core::conditional::{Claimed, StoredPipeline};
+use driftless_core::conditional::{CONFLICTS, Claimed, StoredPipeline};
 use driftless_core::control::ControlStore;
-use driftless_core::error::{Error, Result};
+use driftless_core::error::{Error, Fault, Result};
 use driftless_core::ledger::Takeover;
 use driftless_core::model::{Claim, LaneRecord, PipelineId, Slice};
 use driftless_core::source::Fut;
@@ -150,10 +150,17 @@ pub(crate) async fn note_table(access: &Access, pipeline: &PipelineId, id: &str)
     write(access, &format!("record which table pipeline {pipeline} writes to"), vec![action]).await.map(drop)
 }
 
-/// Runs the transaction `actions`. Returns false if DynamoDB refused it for a failed condition or a transient cause,
-/// such as a conflict. If the answer is lost, returns an error. The caller must then read the records again, because
+/// Runs the transaction `actions`. Returns false if DynamoDB refused it for a failed condition or a
+/// conflict. If the answer is lost, returns an error. The caller must then read the records again, because
 /// the transaction may have been applied.
 async fn write(access: &Access, attempt: &str, actions: Vec<TransactWriteItem>) -> Result<bool> {
+    let is_throttled = |error: &Error| matches!(error.fault(), Fault::Throttled(_));
+    CONFLICTS
+        .retry(|| write_once(access, attempt, actions.clone()), |written| written.as_ref().is_err_and(is_throttled))
+        .await
+}
+
+async fn write_once(access: &Access, attempt: &str, actions: Vec<TransactWriteItem>) -> Result<bool> {
     let client = access.client().await?;
     match client.transact_write_items().set_transact_items(Some(actions)).send().await {
         Ok(_) => Ok(true),
@@ -162,10 +169,12 @@ async fn write(access: &Access, attempt: &str, actions: Vec<TransactWriteItem>) 
                 Some(TransactWriteItemsError::TransactionCanceledException(error)) => error.cancellation_reasons(),
                 _ => &[],
             };
-            let fatal = |cause: &Cause| !matches!(cause, Cause::ConditionFailed) && !is_transient(*cause);
-            reasons.iter().filter_map(of_reason).find(fatal).map_or(Ok(false), |cause| Err(of_cause(attempt, cause)))
+            let is_error = |cause: &Cause| {
+                *cause == Cause::Throttled || (*cause != Cause::ConditionFailed && !is_transient(*cause))
+            };
+            reasons.iter().filter_map(of_reason).find(is_error).map_or(Ok(false), |cause| Err(of_cause(attempt, cause)))
         }
-        Err(error) if matches!(cause(&error), Cause::Throttled | Cause::Conflict) => Ok(false),
+        Err(error) if cause(&error) == Cause::Conflict => Ok(false),
         Err(error) => Err(access.fault(attempt, &error)),
     }
 }
@@ -279,8 +288,7 @@ impl ControlStore for Access {
                     Err(error) => Err(self.fault("write the control record", &error)),
                 }
             };
-            let written =
-                driftless_core::conditional::CONFLICTS.retry(attempt, |written| matches!(written, Ok(None))).await?;
+            let written = CONFLICTS.retry(attempt, |written| matches!(written, Ok(None))).await?;
             written.ok_or_else(|| Error::transient("cannot write the control record: the checkpoint table stays busy"))
         })
     }

@@ -185,9 +185,12 @@ fn a_commit_fits_the_write_units_of_one_second() {
 #[test]
 #[ignore = "make test-long"]
 fn a_table_that_takes_no_commit_says_why_and_holds_up_no_stop() {
-    let (site, _source, _sink) = small_table(20);
-    site.timing("stop_grace=1s");
-    let running = site.start("run", &[]);
-    site.until("the refusal is shown", Duration::from_secs(25), |status| status.to_string().contains("capacity"));
-    running.stop(Duration::from_secs(25));
+    // One unit is too little even for the claim.
+    for served in [20, 1] {
+        let (site, _source, _sink) = small_table(served);
+        site.timing("stop_grace=1s");
+        let running = site.start("run", &[]);
+        site.until("the refusal is shown", Duration::from_secs(25), |status| status.to_string().contains("capacity"));
+        running.stop(Duration::from_secs(25));
+    }
 }
