@@ -92,6 +92,9 @@ pub struct Feed {
     pub delay_seconds: f64,
     /// An estimate of what the reads cost, in US dollars; `None` if they are free.
     pub dollars_a_month: Option<f64>,
+    /// Whether a stream is known to serve its reader, which may still be far from the head. Only for this process.
+    #[serde(skip)]
+    pub is_answering: bool,
 }
 
 /// The ways to find changes.

@@ -41,6 +41,7 @@ pub(crate) fn stream(options: &Options, shards: usize, is_crowded: bool, may_pau
         evidence: Evidence::Estimated,
         delay_seconds: (options.stream_settle + pause.max(periods.quiet_shard) + giving_way).as_secs_f64(),
         dollars_a_month: Some(shards as f64 / pause.as_secs_f64().max(0.05) * GET_RECORDS),
+        is_answering: false,
     }
 }
 

@@ -90,7 +90,9 @@ impl Source for DynamoSource {
     }
 
     fn feed(&self) -> Option<Feed> {
-        self.passes.feed().or(*self.shared.feed.lock())
+        let limit = self.streams.access().options().timing.limits.silence;
+        let is_answering = self.shared.readers.lock().was_served(tokio::time::Instant::now(), limit);
+        self.passes.feed().or(*self.shared.feed.lock()).map(|feed| Feed { is_answering, ..feed })
     }
 }
 

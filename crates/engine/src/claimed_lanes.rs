@@ -317,7 +317,7 @@ impl<'a> ClaimedLanes<'a> {
         let drained = if may_arrive { !self.is_busy() } else { passed };
         let status = pipeline.status.update(|status| {
             (status.drained, status.counts_silence) = (drained, drained || !may_arrive);
-            status.silence = if status.counts_silence { silence } else { Duration::ZERO };
+            status.set_silence(silence, feed);
             status.changes = changes;
             status.complete = complete.map(|complete| complete - status.delay.as_micros() as Micros);
             (status.problem, status.feed) = (pipeline.source.problem(), feed);

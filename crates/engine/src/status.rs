@@ -161,6 +161,12 @@ impl Status {
         self.feed.map_or(Duration::ZERO, Feed::delay)
     }
 
+    /// Notes for how long the source's head is overdue. That is no outage while its `feed` keeps answering.
+    pub(crate) fn set_silence(&mut self, overdue: Duration, feed: Option<Feed>) {
+        let is_only_slow = self.silence.is_zero() && feed.is_some_and(|feed| feed.is_answering);
+        self.silence = if self.counts_silence && !is_only_slow { overdue } else { Duration::ZERO };
+    }
+
     /// Sets the state to `Following` if the sink is consistent (`settled`) and has all known changes, and to
     /// `CatchingUp` otherwise.
     pub(crate) fn set_following(&mut self, settled: bool) {
@@ -254,8 +260,6 @@ pub struct Lag {
     asked: Option<Duration>,
     /// Request time of the newest head that the frontier has reached.
     covered: Option<Duration>,
-    /// The highest `limit` since the newest head. A pause that was allowed does not turn into silence afterwards.
-    allowed: Duration,
 }
 
 #[derive(Debug)]
@@ -279,7 +283,6 @@ impl Lag {
 
     /// Records a new head, which was requested at `asked` and arrived at `now`.
     pub fn head(&mut self, asked: Duration, now: Duration, head: Checkpoint, limit: Duration) {
-        self.allowed = limit;
         // If the source was silent, its changes may be as old as the last answered request. Count the lag from then.
         let before = self.asked.replace(asked).filter(|before| asked.saturating_sub(*before) > limit);
         if let Some(last) = self.open.back_mut().filter(|last| last.checkpoint == head) {
@@ -315,10 +318,9 @@ impl Lag {
     }
 
     /// Returns for how long the source has not answered, or zero while it answers.
-    pub fn silence(&mut self, now: Duration, limit: Duration) -> Duration {
-        self.allowed = self.allowed.max(limit);
+    pub fn silence(&self, now: Duration, limit: Duration) -> Duration {
         let since = self.asked.map_or(Duration::ZERO, |asked| now.saturating_sub(asked));
-        if since > self.allowed { since } else { Duration::ZERO }
+        if since > limit { since } else { Duration::ZERO }
     }
 }
 
@@ -329,16 +331,6 @@ mod tests {
     use super::*;
 
     const LIMIT: Duration = Duration::from_secs(10);
-
-    #[test]
-    fn an_allowed_pause_is_no_silence_when_the_limit_falls() {
-        let (mut lag, seconds) = (Lag::default(), Duration::from_secs);
-        lag.head(seconds(0), seconds(0), Checkpoint::default(), LIMIT);
-        let silence = [(5, 25), (14, 10), (26, 10)].map(|(now, limit)| lag.silence(seconds(now), seconds(limit)));
-        assert_eq!(silence, [0, 0, 26].map(seconds));
-        lag.head(seconds(30), seconds(30), Checkpoint::default(), LIMIT);
-        assert_eq!(lag.silence(seconds(41), LIMIT), seconds(11));
-    }
 
     #[test]
     fn lag_is_the_age_of_the_oldest_uncovered_head() {

@@ -93,8 +93,9 @@ impl Pipeline {
             if silence.is_zero() {
                 continue;
             }
+            let feed = self.source.feed();
             let status = self.status.update(|status| {
-                status.silence = if status.counts_silence { silence } else { Duration::ZERO };
+                status.set_silence(silence, feed);
                 status.lag = status.lag.map(|lag| lag.max(silence));
                 if matches!(status.phase, Phase::CatchingUp | Phase::Following) {
                     status.set_following(status.consistent);

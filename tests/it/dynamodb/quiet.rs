@@ -112,3 +112,23 @@ fn neither_the_probe_nor_the_log_vouches_for_a_replica_that_may_lack_a_change() 
     assert!(driftless_testkit::program::get(listen, "/readyz").unwrap().starts_with("HTTP/1.1 503"));
     assert_eq!((claims(), story.value("/users/ann")), (before, "revoked".into()));
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn a_stream_that_serves_empty_pages_is_not_silent() {
+    let story = Story::new(10, 100, 0);
+    story.assert_consistent_with("revoked");
+    let Story { source, sink, site } = &story;
+    site.configure(&format!(
+        "src: {}\ndst: {}\n",
+        source.yaml(", stream_settle: 100ms, reader_budget: 1"),
+        sink.yaml()
+    ));
+    source.service.advance(HOUR);
+    site.timing("silence=8s");
+    let _running = site.start("run", &[]);
+    site.until("the stream seems to have ended", PATIENCE, |status| {
+        assert_ne!(status["state"], "source_silent");
+        status["state"] == "following"
+    });
+}

@@ -76,7 +76,7 @@ impl Pace {
     /// Describes passes that each `take` this long.
     pub fn feed(self, take: Duration) -> Feed {
         let (delay_seconds, dollars_a_month) = ((self.interval + take).as_secs_f64(), self.dollars_a_month);
-        Feed { way: Way::Compare, evidence: Evidence::Observed, delay_seconds, dollars_a_month }
+        Feed { way: Way::Compare, evidence: Evidence::Observed, delay_seconds, dollars_a_month, is_answering: false }
     }
 }
 

@@ -31,6 +31,8 @@ pub(crate) struct Readers {
     /// The end of the short pause for a server that is starting.
     starting_until: Option<Instant>,
     refusals: u32,
+    /// When the last page arrived, plus the time for which driftless has given way since.
+    served: Option<Instant>,
 }
 
 impl Readers {
@@ -58,6 +60,11 @@ impl Readers {
         self.refusals >= REFUSALS
     }
 
+    /// Whether a page has arrived within `limit`. The pauses of driftless do not count.
+    pub(crate) fn was_served(&self, now: Instant, limit: Duration) -> bool {
+        self.served.is_some_and(|at| now <= at + limit)
+    }
+
     /// Returns until when driftless gives way, if it does.
     pub(crate) fn paused_until(&self, now: Instant) -> Option<Instant> {
         self.paused_until.max(self.starting_until).filter(|until| now < *until)
@@ -82,6 +89,7 @@ impl Readers {
     pub(crate) fn give_way(&mut self, now: Instant) {
         if self.is_wary(now) && self.paused_until <= Some(now) {
             self.paused_until = Some(now + self.pause);
+            self.served = self.served.map(|at| at + self.pause);
         }
     }
 
@@ -98,6 +106,7 @@ impl Readers {
 
     /// Notes a page. After a refusal, driftless may have slipped into the place of a server.
     pub(crate) fn served(&mut self, now: Instant) {
+        self.served = self.paused_until.max(Some(now));
         if std::mem::take(&mut self.refusals) > 0 {
             self.give_way(now);
         }
