@@ -403,8 +403,6 @@ impl Etcd {
 
     /// All keys under a prefix, as they are stored.
     pub fn dump(&self, prefix: &str) -> Vec<Stored> {
-        let said = self.ctl(&["get", "--prefix", prefix, "-w", "json", "--command-timeout=300s"]);
-        let said: Value = serde_json::from_str(&said).unwrap();
         let bytes = |value: &Value| STANDARD.decode(value.as_str().unwrap_or_default()).unwrap();
         let stored = |kv: &Value| Stored {
             key: bytes(&kv["key"]),
@@ -412,7 +410,16 @@ impl Etcd {
             lease: kv["lease"].as_i64().unwrap_or(0),
             mod_revision: kv["mod_revision"].as_i64().unwrap(),
         };
-        said["kvs"].as_array().map(|kvs| kvs.iter().map(stored).collect()).unwrap_or_default()
+        // In pages, because `etcdctl` needs ten times the memory of its answer.
+        let (mut all, mut bounds) = (Vec::new(), vec!["--prefix".to_owned(), prefix.to_owned()]);
+        loop {
+            let get = ["get", "--limit=200000", "-w", "json", "--command-timeout=300s"].into_iter();
+            let said = self.ctl(&get.chain(bounds.iter().map(String::as_str)).collect::<Vec<_>>());
+            let said: Value = serde_json::from_str(&said).unwrap();
+            all.extend(said["kvs"].as_array().into_iter().flatten().map(stored));
+            let Some(last) = all.pop_if(|_| said["more"] == true) else { return all };
+            bounds = vec![String::from_utf8(last.key).unwrap(), format!("{prefix}{}", char::MAX)];
+        }
     }
 
     /// Creates `root` and a user who may read (and, with `write`, write) keys under a prefix, then enables
