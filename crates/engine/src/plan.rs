@@ -133,8 +133,8 @@ fn entries(lanes: &[Checkpoint]) -> impl Iterator<Item = (CheckpointEntry<'_>, &
 /// longer has.
 pub(crate) fn has_data(checkpoint: &Checkpoint) -> bool {
     checkpoint.entries().any(|(entry, position)| match (entry, entry.walk()) {
-        // A copy without a pin may have started in a destination that already held rows.
-        (_, Some(WalkId::Clone(_))) => true,
+        // A copy without a pin may have started in a destination that already held rows, and so has every resync.
+        (_, Some(WalkId::Clone(_) | WalkId::Sweep(_))) => true,
         (_, Some(WalkId::Snapshot(_)))
         | (CheckpointEntry::Loaded | CheckpointEntry::Replaced | CheckpointEntry::Reset, _) => {
             *position != Position::Start
@@ -181,6 +181,12 @@ mod tests {
     fn lost_position_after_the_first_page_causes_a_resync() {
         let half = scoped(&[("!snapshot/1", Position::Start), ("!snapshot/1/r", Position::at("k"))]);
         assert_eq!(plan(&[half], "x", true, false), Plan::Begin { generation: 2, resync: true });
+    }
+
+    #[test]
+    fn a_gap_before_the_first_page_of_a_resync_causes_another() {
+        let begun = scoped(&[("!snapshot/2", Position::Start), ("!sweep/2", Position::Start)]);
+        assert_eq!(plan(&[begun], "x", true, false), Plan::Begin { generation: 3, resync: true });
     }
 
     #[test]

@@ -382,8 +382,9 @@ fn record_consistent(claimed: &mut ClaimedLanes<'_>, consistency: &mut Consisten
     // The entry tells later sessions that lanes may no longer read rows ahead of the tail.
     let entry = CheckpointEntry::Settled(plan::generation(std::slice::from_ref(frontier))).id();
     let is_recorded = *frontier.get(&entry) == Position::End;
-    let seq =
-        if is_recorded { None } else { Some(claimed.dispatcher.edit_checkpoint(&[], &[(entry, Position::End)])?) };
+    // The first complete replica may come from a resync, too.
+    let entries = [entry, CheckpointEntry::Loaded.id()].map(|entry| (entry, Position::End));
+    let seq = if is_recorded { None } else { Some(claimed.dispatcher.edit_checkpoint(&[], &entries)?) };
     *consistency = Consistency::Recording(seq);
     Ok(())
 }
