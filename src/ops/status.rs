@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, CheckpointEntry, PipelineRecord, Position, WalkId};
-use driftless_core::passes;
 use driftless_core::timing::wall_clock;
 use driftless_engine::plan::{self, Plan};
 use driftless_engine::preflight;
@@ -169,10 +168,10 @@ fn remote_state(record: &PipelineRecord, extent: &str, covered: bool) -> State {
     }
 }
 
-/// Whether a replica that was complete is in the resync with which passes begin, as after each of their restarts.
-pub(super) fn resyncs_by_passes(record: &PipelineRecord) -> bool {
+/// Whether a replica that was complete is in the resync with which a source without a log begins, as after each restart.
+pub(super) fn resyncs_after_restart(record: &PipelineRecord) -> bool {
     let frontier = record.frontier();
-    passes::stamp(&frontier).is_some()
+    frontier.iter().any(|(partition, _)| partition.is_volatile())
         && frontier.names(&CheckpointEntry::Loaded.id())
         && plan::generation(&record.checkpoints()) > 1
 }

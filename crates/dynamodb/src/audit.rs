@@ -124,7 +124,7 @@ impl Events for AuditTable {
         // original's id.
         let is_own = |(_, id): &(Micros, Uuid)| key_of(session.as_deref(), *id) == (partition.clone(), index);
         let origin = string(ORIGIN).and_then(|text| origin(text)).filter(is_own);
-        let (time, id) = origin.unwrap_or((time_of(&fields, created), id));
+        let (time, id) = origin.unwrap_or((Event::time_within(&fields, created), id));
         let expires = number(EXPIRES).and_then(|at| seconds(at)).map(|at| at.saturating_mul(SECOND));
         Some(Event { time, id, kind: string(KIND)?.clone(), session, fields, text, created, expires })
     }
@@ -135,7 +135,8 @@ impl Events for AuditTable {
         let date = Timestamp::from_second(created).map_err(|_| LeftOut::Malformed)?.strftime("%Y-%m-%d").to_string();
         let mut numbers = 0;
         let fields = map(&event.fields, 1, &mut numbers).ok_or(LeftOut::Malformed)?;
-        let implied = (time_of(&event.fields, created * SECOND), identify(&partition, index, &event.fields).1);
+        let implied =
+            (Event::time_within(&event.fields, created * SECOND), identify(&partition, index, &event.fields).1);
         let origin = (implied != (event.time, event.id)).then(|| format!("{} {}", event.time, event.id));
         let is_too_long = partition.len() > LONGEST_SESSION;
         let all = [
@@ -198,14 +199,6 @@ fn index_of(session: &str, id: Uuid) -> i64 {
         return last(id);
     }
     HASHED | (last(Uuid::new_v5(&HASHES, &[id.as_bytes(), session.as_bytes()].concat())) & (HASHED - 1))
-}
-
-/// Returns the time of an event. `created` is the item's `CreatedAt`, in whole seconds. If the event's own field `time`
-/// lies in the same second, returns that more precise time.
-fn time_of(fields: &Map<String, Value>, created: Micros) -> Micros {
-    let time = fields.get("time").and_then(|time| time.as_str()?.parse::<Timestamp>().ok());
-    let is_within = |time: &Micros| time.div_euclid(SECOND) == created / SECOND;
-    time.map(Timestamp::as_microsecond).filter(is_within).unwrap_or(created)
 }
 
 fn origin(text: &str) -> Option<(Micros, Uuid)> {

@@ -51,7 +51,7 @@ pub(crate) mod source;
 /// The warning for a copy that is complete, but may be out of date.
 const STALE: &str = "no pipeline kept this replica up to date: it has the state of its last copy or use";
 
-/// The objection to a replica for which [`status::resyncs_by_passes`] holds.
+/// The objection to a replica for which [`status::resyncs_after_restart`] holds.
 const MIXED: &str =
     "a resync is not finished, so some items are newer than others; `--at TIME` brings back an older state";
 
@@ -277,7 +277,7 @@ impl Observed {
                     receipt.warn(STALE);
                 }
             }
-            Some(record) if is_lost && status::resyncs_by_passes(record) => {
+            Some(record) if is_lost && status::resyncs_after_restart(record) => {
                 receipt.replica_errors.push(MIXED.to_owned())
             }
             None if is_lost && holds_older_state(route).await? => {

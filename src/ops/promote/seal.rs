@@ -91,7 +91,7 @@ async fn fence_and_check(
     let records =
         try_join_all(owned.iter().map(|(route, ownership)| fence(route, ownership.owner(), own_epoch))).await?;
     for record in records.iter().flatten() {
-        let is_forced = !receipt.replica_errors.is_empty() && status::resyncs_by_passes(record);
+        let is_forced = !receipt.replica_errors.is_empty() && status::resyncs_after_restart(record);
         if !is_forced && !status::is_copied_once(record) && !was_consistent(&record.frontier()) {
             // The source came back in the meantime, and a resync has begun.
             return Err(Error::transient(format!(

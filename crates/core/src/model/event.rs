@@ -35,6 +35,14 @@ impl Event {
         fields.get("sid")?.as_str().filter(|sid| !sid.is_empty())
     }
 
+    /// Returns the time of an event for which a backend stores a whole `second`. If the event's own field `time` lies in
+    /// that second, returns that more precise time.
+    pub fn time_within(fields: &Map<String, Value>, second: Micros) -> Micros {
+        let time = fields.get("time").and_then(|time| time.as_str()?.parse::<jiff::Timestamp>().ok());
+        let is_within = |time: &Micros| time.div_euclid(1_000_000) == second / 1_000_000;
+        time.map(jiff::Timestamp::as_microsecond).filter(is_within).unwrap_or(second)
+    }
+
     /// Returns whether both are the same event. Ignores their retention, because each backend has its own.
     pub fn is_same(&self, other: &Self) -> bool {
         (self.time, self.id, &self.kind, &self.session) == (other.time, other.id, &other.kind, &other.session)

@@ -31,6 +31,13 @@ impl PartitionId {
         self.0.starts_with("!repair")
     }
 
+    /// Returns whether only the process that has begun this partition can continue it. The last part of its name is
+    /// then `passes-<id>` or `listener-<id>`.
+    pub fn is_volatile(&self) -> bool {
+        let kind = self.0.rsplit('/').next().and_then(|last| last.split_once('-'));
+        !self.is_engine() && matches!(kind, Some(("passes" | "listener", _)))
+    }
+
     /// Returns whether the partition belongs to the engine, not to a source.
     pub fn is_engine(&self) -> bool {
         self.0.starts_with('!')
