@@ -51,6 +51,7 @@ for part in "$@"; do
       if ! python3 -c 'import boto3' 2>/dev/null && ! /usr/bin/python3 -c 'import boto3' 2>/dev/null; then
         missing+=(python3 python3-boto3)
       fi
+      if scripts/firestore.sh find && ! python3 -c 'import ensurepip' 2>/dev/null; then missing+=(python3-venv); fi
       # Kafka and Amazon's emulator of DynamoDB are Java programs. kcat is an independent client of Kafka.
       need java default-jre-headless
       need mvn maven
@@ -114,6 +115,7 @@ fi
 if [[ " $* " == *" servers "* ]]; then
   scripts/go_server.sh s3 github.com/versity/versitygw github.com/versity/versitygw/cmd/versitygw
   scripts/jars.sh kafka kafka
+  scripts/firestore.sh install
 fi
 
 if [[ " $* " == *" long "* ]]; then

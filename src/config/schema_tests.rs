@@ -26,6 +26,8 @@ fn samples() -> Vec<Value> {
         json!({"src": {"type": "postgresql", "conn_string": "host=a", "layout": "audit"},
             "dst": {"type": "dynamodb", "table": "events", "layout": "audit", "auto_scaling": true}}),
         json!({"src": {"type": "dynamodb", "table_name": "state"}, "dst": topic}),
+        json!({"src": {"type": "firestore", "project_id": "p", "collection_name": "a", "layout": "audit"},
+            "dst": {"type": "firestore", "project_id": "p", "collection_name": "b", "layout": "audit"}}),
         json!({"src": bucket, "dst": {"type": "objects", "uri": "file:///a"}}),
     ]
 }

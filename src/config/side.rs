@@ -1,6 +1,4 @@
 //! Reads the key `type` of `src` and `dst`, which selects the backend. The backend itself reads the other keys.
-//!
-//! Some types, such as `firestore`, are known but unsupported. This file checks their keys, and then refuses the type.
 
 use std::sync::Arc;
 
@@ -59,22 +57,14 @@ pub(super) fn read(pipeline: &Section<'_>, side: Side, registry: &Registry) -> R
         let words = [("teleport", Dataset::Cluster), ("raw", Dataset::Raw), ("audit", Dataset::Audit)];
         let dataset = keys.choice("layout", &words)?.unwrap_or_default();
         if dataset == Dataset::Audit && backend.events.is_none() {
-            let what =
-                "can be `audit` only for dynamodb and postgresql; Teleport keeps no audit events in this backend";
+            let what = "can be `audit` only for dynamodb, firestore and postgresql; Teleport keeps no audit events in this backend";
             return Err(keys.wrong("layout", what));
         }
         return (backend.read)(keys, side, dataset);
     }
-    let Some((_, known)) = UNSUPPORTED.iter().find(|(name, _)| *name == kind) else {
-        let lacking = if HAS_ALL_BACKENDS { "" } else { "; this build of driftless lacks some backends" };
-        let what = format!("is not a type of backend that driftless knows; it must be {}{lacking}", types(registry));
-        return Err(keys.wrong("type", what));
-    };
-    keys.accept(known);
-    let what = format!("is {kind}, which this version of driftless cannot replicate; it must be {}", types(registry));
-    let refused = keys.wrong("type", what);
-    keys.finish()?;
-    Err(refused)
+    let lacking = if HAS_ALL_BACKENDS { "" } else { "; this build of driftless lacks some backends" };
+    let what = format!("is not a type of backend that driftless knows; it must be {}{lacking}", types(registry));
+    Err(keys.wrong("type", what))
 }
 
 /// Returns the supported types, for messages.
@@ -85,23 +75,3 @@ fn types(registry: &Registry) -> String {
         _ => names.join(""),
     }
 }
-
-/// Types that driftless knows and refuses, with their keys.
-const UNSUPPORTED: &[(&str, &[&str])] = &[
-    (
-        "firestore",
-        &[
-            "project_id",
-            "collection_name",
-            "credentials_path",
-            "database_id",
-            "endpoint",
-            "retry_period",
-            "purge_expired_documents_poll_interval",
-            "disable_expired_document_purge",
-            "buffer_size",
-            "limit_watch_query",
-        ],
-    ),
-    ("journal", &["path"]),
-];

@@ -21,6 +21,8 @@ const ALL: &[Registration] = &[
     driftless_etcd::REGISTRATION,
     #[cfg(feature = "dynamodb")]
     driftless_dynamodb::REGISTRATION,
+    #[cfg(feature = "firestore")]
+    driftless_firestore::REGISTRATION,
     #[cfg(feature = "kafka")]
     driftless_kafka::REGISTRATION,
 ];
@@ -54,8 +56,14 @@ impl Registry {
 }
 
 /// Whether this build has every backend.
-pub(crate) const HAS_ALL_BACKENDS: bool =
-    cfg!(all(feature = "sqlite", feature = "postgresql", feature = "etcd", feature = "dynamodb", feature = "kafka"));
+pub(crate) const HAS_ALL_BACKENDS: bool = cfg!(all(
+    feature = "sqlite",
+    feature = "postgresql",
+    feature = "etcd",
+    feature = "dynamodb",
+    feature = "firestore",
+    feature = "kafka"
+));
 
 /// Returns the converter from the backend `from` to the backend `to`. `largest` is the size of the largest item
 /// that the sink takes.

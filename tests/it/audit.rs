@@ -182,7 +182,11 @@ fn uploads_in_the_tail_are_announced_before_their_batch() {
 fn wrong_audit_configurations_say_what_to_change() {
     let (pg, table) = ("type: postgresql, conn_string: h", "{type: dynamodb, table_name: events, layout: audit}");
     for (src, rest, wanted) in [
-        ("type: sqlite, path: /a, layout: audit".to_owned(), "", "can be `audit` only for dynamodb and postgresql"),
+        (
+            "type: sqlite, path: /a, layout: audit".to_owned(),
+            "",
+            "can be `audit` only for dynamodb, firestore and postgresql",
+        ),
         (format!("{pg}, layout: raw, tables: [a.b]"), "", "`layout` must be the same in `src` and `dst`"),
         (format!("{pg}, layout: audit, tables: [a.b]"), "", "`layout: audit` has fixed tables"),
         (format!("{pg}, layout: audit"), "exclude: [/a]", "`layout: audit` copies every event"),

@@ -59,7 +59,7 @@ fn a_configuration_error_is_one_sentence_with_exit_code_2() {
         (format!("src: '{url}'\n"), "line 1: `src` must be a map of keys, found text"),
         (
             format!("src: {{type: firestore, project_id: '{url}', collection_name: t}}\n"),
-            "line 1: `type` in `src` is firestore, which this version",
+            "line 1: `project_id` in `src` must be a name",
         ),
         ("parallel: lots\n".into(), "line 1: `src` is missing"),
         (

@@ -27,6 +27,7 @@ mod examples;
 mod failback;
 mod far;
 mod filter;
+mod firestore;
 mod gone;
 mod history;
 mod init;

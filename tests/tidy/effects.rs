@@ -41,6 +41,7 @@ fn is_pure(path: &str) -> bool {
         "offset.rs",
         "position.rs",
         "lineage.rs",
+        "listener.rs",
         "version.rs",
         "columns.rs",
     ];
@@ -124,6 +125,7 @@ const SPAWNERS: &[(&str, &str)] = &[
     ("crates/core/src/tail.rs", "a source is read whether or not a batch is taken"),
     ("crates/dynamodb/src/stream/pages.rs", "pages arrive while another one is passed on"),
     ("crates/core/src/conditional/writer.rs", "several commits are in flight"),
+    ("crates/firestore/src/series.rs", "a listener outlives the tails that read it"),
     ("crates/kafka/src/client.rs", "the calls of librdkafka block"),
     ("crates/etcd/src/sink/writer.rs", "repairs leases beside the commits"),
     ("crates/postgres/src/conn/", "a connection is driven beside its users"),

@@ -129,7 +129,7 @@ fn core_and_engine_name_no_product() {
     let mut findings = Vec::new();
     for file in files(&["crates/core/src", "crates/engine/src"], ".rs") {
         let text = file.text.to_lowercase();
-        let named = ["teleport", "dynamodb", "etcd", "kafka", "postgres", "sqlite"]
+        let named = ["teleport", "dynamodb", "etcd", "firestore", "kafka", "postgres", "sqlite"]
             .into_iter()
             .filter(|name| text.contains(name));
         findings.extend(named.map(|name| format!("{}: names {name}", file.path)));

@@ -139,7 +139,7 @@ impl Caller {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig=KILL", python()]);
         command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("src/boto.py"));
-        let mut child = crate::dynamodb::outliving(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
+        let mut child = crate::gone::outliving(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
         let (to, from) = (child.stdin.take().unwrap(), BufReader::new(child.stdout.take().unwrap()));
         Self { child, to, from }
     }

@@ -4,8 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{Sender, channel};
-use std::sync::{LazyLock, Mutex, OnceLock, PoisonError};
+use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use aws_sdk_dynamodb::config::{BehaviorVersion, Credentials, Region};
@@ -14,6 +13,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::task::AbortHandle;
 
+use crate::gone::outliving;
 use crate::scale::pick;
 
 /// A service that listens on the loopback interface. Killed when dropped.
@@ -63,26 +63,6 @@ pub fn simulator_at(speed: u32, options: &Value) -> Service {
     let server = Server::bind(([127, 0, 0, 1], 0).into(), options, Clock::new(SystemTime::now(), speed)).unwrap();
     let port = server.address().unwrap().port();
     Service { port, host: Host::Task(RUNTIME.spawn(server.serve()).abort_handle()) }
-}
-
-/// Starts a process that the kernel kills when the test run ends. The kernel ties that to the thread that started the
-/// process, and a test's thread ends with its test. So one thread starts all of them.
-pub fn outliving(command: &mut Command) -> Child {
-    type Order = (Command, Sender<Child>);
-    static STARTER: OnceLock<Mutex<Sender<Order>>> = OnceLock::new();
-    let starter = STARTER.get_or_init(|| {
-        let (orders, taken) = channel::<Order>();
-        std::thread::spawn(move || {
-            for (mut command, answer) in taken {
-                answer.send(command.spawn().expect("setpriv (util-linux) starts the process")).unwrap();
-            }
-        });
-        Mutex::new(orders)
-    });
-    let (answer, child) = channel();
-    let command = std::mem::replace(command, Command::new("true"));
-    starter.lock().unwrap_or_else(PoisonError::into_inner).send((command, answer)).unwrap();
-    child.recv().unwrap()
 }
 
 /// The arguments of `CreateTable` for Teleport's schema, without a stream.

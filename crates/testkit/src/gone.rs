@@ -4,7 +4,9 @@
 use std::cell::RefCell;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 /// Removes a folder once this process is gone.
 #[expect(clippy::zombie_processes, reason = "the script ends after this process")]
@@ -28,4 +30,24 @@ pub fn with_this_thread(end: impl FnOnce() + 'static) {
     }
     thread_local!(static ENDS: RefCell<Ends> = const { RefCell::new(Ends(Vec::new())) });
     ENDS.with_borrow_mut(|ends| ends.0.push(Box::new(end)));
+}
+
+/// Starts a process that the kernel kills when the test run ends. The kernel ties that to the thread that started the
+/// process, and a test's thread ends with its test. So one thread starts all of them.
+pub fn outliving(command: &mut Command) -> Child {
+    type Order = (Command, Sender<Child>);
+    static STARTER: OnceLock<Mutex<Sender<Order>>> = OnceLock::new();
+    let starter = STARTER.get_or_init(|| {
+        let (orders, taken) = channel::<Order>();
+        std::thread::spawn(move || {
+            for (mut command, answer) in taken {
+                answer.send(command.spawn().expect("setpriv (util-linux) starts the process")).unwrap();
+            }
+        });
+        Mutex::new(orders)
+    });
+    let (answer, child) = channel();
+    let command = std::mem::replace(command, Command::new("true"));
+    starter.lock().unwrap_or_else(PoisonError::into_inner).send((command, answer)).unwrap();
+    child.recv().unwrap()
 }

@@ -20,8 +20,8 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use serde_json::{Value, json};
 
-use crate::dynamodb::outliving;
 use crate::etcd::Certificates;
+use crate::gone::outliving;
 use crate::program::Site;
 pub use crate::until::PATIENCE;
 use crate::until::until;

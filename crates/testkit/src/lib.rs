@@ -21,6 +21,7 @@ pub mod disk;
 pub mod dynamodb;
 pub mod etcd;
 pub mod etcddb;
+pub mod firestore;
 pub mod gone;
 #[cfg(feature = "kafka")]
 pub mod kafka;

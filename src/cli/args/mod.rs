@@ -49,10 +49,11 @@ Examples:
       --to-audit postgresql://teleport@db-2/teleport_audit -o clone.yaml";
 
 /// Each feature, and whether this build has it.
-const FEATURES: [(&str, bool); 6] = [
+const FEATURES: [(&str, bool); 7] = [
     ("buckets", cfg!(feature = "buckets")),
     ("dynamodb", cfg!(feature = "dynamodb")),
     ("etcd", cfg!(feature = "etcd")),
+    ("firestore", cfg!(feature = "firestore")),
     ("kafka", cfg!(feature = "kafka")),
     ("postgresql", cfg!(feature = "postgresql")),
     ("sqlite", cfg!(feature = "sqlite")),
@@ -296,7 +297,8 @@ pub(crate) struct Init {
     /// An AWS region, an absolute folder, or the teleport.yaml or Helm values of the standby cluster
     #[arg(long, value_name = "WHERE", group = "destination")]
     pub to: Option<String>,
-    /// Destination of the state: dynamodb://TABLE?region=…, postgresql://…, etcd://HOST,HOST/PREFIX or sqlite:///DIR
+    /// Destination of the state: dynamodb://TABLE?region=…, firestore://COLLECTION?projectID=…, postgresql://…,
+    /// etcd://HOST,HOST/PREFIX or sqlite:///DIR
     #[arg(long, value_name = "URI", group = "destination")]
     pub to_state: Option<String>,
     /// Destination of the audit events, as in Teleport's `audit_events_uri`; may be given several times

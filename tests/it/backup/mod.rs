@@ -120,7 +120,13 @@ fn a_backup_on_demand_is_restored_without_a_configuration_and_read_without_drift
 fn every_source_comes_back_from_s3_at_any_moment_and_into_any_backend() {
     let s3 = S3::start();
     s3.create("all");
-    for [from, to] in [["sqlite", "postgresql"], ["postgresql", "etcd"], ["etcd", "dynamodb"], ["dynamodb", "sqlite"]] {
+    for [from, to] in [
+        ["sqlite", "postgresql"],
+        ["postgresql", "etcd"],
+        ["etcd", "dynamodb"],
+        ["dynamodb", "sqlite"],
+        ["firestore", "firestore"],
+    ] {
         let case = Case::new(&format!("from_{from}"), from, Some(s3.uri(&format!("all/{from}"))), REPLICA);
         let (running, source) = (case.start(), &case.source);
         source.set("/apps/first", "planted-\"text\"\n");
@@ -137,6 +143,9 @@ fn every_source_comes_back_from_s3_at_any_moment_and_into_any_backend() {
         let uri = match &sink {
             Side::Sqlite(db) => format!("sqlite://{}", db.folder.display()),
             Side::Pg(db) => db.url(),
+            Side::Firestore(db, _) => {
+                format!("firestore://teleport?projectID={}&endpoint=127.0.0.1:{}", db.project, db.port)
+            }
             Side::Etcd(db, _) => format!("etcd://127.0.0.1:{}{}?insecure=true", db.server.port, db.prefix),
             Side::Dynamo(db, _) => {
                 format!("dynamodb://{}?region=us-east-1&endpoint={}", db.table, db.server.service.url())

@@ -35,6 +35,7 @@ pub fn side(site: &Site, backend: &str, name: &str, items: Option<&[Item]>) -> S
         "sqlite" => Side::sqlite(&site.folder().join(name), items),
         "postgresql" => Side::pg(pg::primary(), name, items),
         "etcd" => Side::own_etcd(name, Release::usual(), items.unwrap_or_default()),
+        "firestore" => Side::firestore(items.unwrap_or_default()),
         _ => Side::dynamo(boto::simulated(&json!({})), name, items),
     }
 }

@@ -282,13 +282,12 @@ fn churn(db: &EtcdDb, rounds: usize) {
     let once = |key: &[u8], round: usize| [key, format!("/once/{round}").as_bytes()].concat();
     let work = async {
         let client = etcd_client::Client::connect([url], None).await.unwrap();
-        let writers = keys.into_iter().enumerate().map(|(n, key)| {
+        let writers = keys.into_iter().map(|key| {
             let mut kv = client.kv_client();
             async move {
                 for round in 0..rounds {
                     kv.put(key.clone(), value(&format!("{round:02000}")).unwrap(), None).await.unwrap();
-                    // The writers take turns: all their deletions at once would trip the brake.
-                    if round >= 3 && (round + n) % 5 == 0 {
+                    if round % 5 == 3 {
                         kv.delete(key.clone(), None).await.unwrap();
                     }
                     kv.put(once(&key, round), value("1").unwrap(), None).await.unwrap();

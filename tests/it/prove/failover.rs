@@ -61,7 +61,7 @@ impl Store {
             Side::Sqlite(_) => std::fs::rename(&self.folder, self.folder.with_extension("lost")).unwrap(),
             Side::Pg(db) => db.server.kill(),
             Side::Etcd(db, _) => db.server.kill(),
-            Side::Dynamo(_, way) => way.set(Weather::Cut),
+            Side::Dynamo(_, way) | Side::Firestore(_, way) => way.set(Weather::Cut),
         }
     }
 
@@ -76,7 +76,7 @@ impl Store {
                 db.server.spawn();
                 db.server.wait_ready();
             }
-            Side::Dynamo(_, way) => way.set(Weather::Fair),
+            Side::Dynamo(_, way) | Side::Firestore(_, way) => way.set(Weather::Fair),
         }
     }
 

@@ -152,7 +152,11 @@ pub fn killed(name: &str, source: &Side, sink: &Side, kills: Histogram, then: im
     case.healing_kills(kills.healing);
     let program = case.start();
     // A resync repairs page by page, so transactions may be visible in part until the copy is consistent again.
-    let healing = gap..if kills.healing > 0 { observer.position() } else { gap };
+    let healing = match source {
+        // Each of its restarts is a gap.
+        Side::Firestore(..) => 0..observer.position(),
+        _ => gap..if kills.healing > 0 { observer.position() } else { gap },
+    };
     writer.finish();
     case.site.until_caught_up(PATIENCE);
     let seen = observer.finish();
@@ -278,6 +282,7 @@ impl Case {
                 db.server.put("/another/client", "1");
                 db.server.compact();
             }
+            Side::Firestore(..) => write(),
             Side::Dynamo(db, _) => {
                 db.stream(false);
                 write();

@@ -10,7 +10,7 @@ mod fanout;
 mod fresh;
 mod full;
 mod kafka;
-mod kills;
+pub mod kills;
 mod objects;
 mod observer;
 #[cfg(feature = "prove")]

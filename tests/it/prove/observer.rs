@@ -63,6 +63,7 @@ impl Observer {
                 Decoded::start(db);
                 begun(0, false)
             }
+            Side::Firestore(db, _) => begun(db.history(Some("/hot/")).len() as i64, false),
             Side::Etcd(db, _) => begun(db.server.revision(), false),
             Side::Dynamo(db, _) => match super::table::records(db) {
                 Some(records) => begun(records.len() as i64, false),
@@ -87,6 +88,11 @@ impl Observer {
                 (revisions(db, "/hot/", self.from).into_iter().map(commit).collect(), true)
             }
             Side::Dynamo(db, _) => super::table::history(db, self.from as usize),
+            // Firestore has no log, so these are samples.
+            Side::Firestore(db, _) => {
+                let commit = |state| Commit { writes: super::sides::versions(state).into_iter().collect(), at: None };
+                (db.history(Some("/hot/"))[self.from as usize..].iter().map(commit).collect(), true)
+            }
         };
         commits.retain(|commit| !commit.writes.is_empty());
         (commits, are_whole)
@@ -117,6 +123,7 @@ impl Observer {
         assert_eq!(state, self.side.hot(), "the history must end with the destination's versions");
         match &self.side {
             Side::Pg(db) => Decoded::end(db),
+            Side::Firestore(db, _) => drop(db.history(None)),
             Side::Dynamo(db, _) if self.owns_stream => db.stream(false),
             _ => {}
         }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use driftless_testkit::boto::{self, Dynamo, DynamoDb};
 use driftless_testkit::etcd::{self, Etcd, Proxy, Release};
 use driftless_testkit::etcddb::{EtcdDb, Lines, assert_near, lines};
+use driftless_testkit::firestore::{self, Documents, FirestoreDb};
 use driftless_testkit::pg::Pg;
 use driftless_testkit::scale::pick;
 use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, now_us, sqlite_time, uuid};
@@ -27,6 +28,8 @@ pub enum Side {
     Etcd(Arc<EtcdDb>, Arc<Proxy>),
     /// As [`Side::Etcd`].
     Dynamo(Arc<DynamoDb>, Arc<Proxy>),
+    /// As [`Side::Etcd`].
+    Firestore(Arc<FirestoreDb>, Arc<Proxy>),
 }
 
 /// The number of key pairs that are written all the time. Both keys of a pair always have the same version.
@@ -83,6 +86,12 @@ impl Side {
         Self::Dynamo(Arc::new(db), Arc::new(Proxy::to(server.service.port)))
     }
 
+    pub fn firestore(items: &[Item]) -> Self {
+        let db = FirestoreDb::create(items);
+        let proxy = Proxy::to(db.port);
+        Self::Firestore(Arc::new(db), Arc::new(proxy))
+    }
+
     /// Lets driftless follow a former destination from now on.
     pub fn turns_source(&self) {
         if let (Self::Dynamo(db, _), true) = (self, pick(false, true)) {
@@ -101,8 +110,7 @@ impl Side {
     /// The proxy through which driftless connects.
     pub fn way(&self) -> Arc<Proxy> {
         match self {
-            Self::Etcd(_, way) => Arc::clone(way),
-            Self::Dynamo(_, way) => Arc::clone(way),
+            Self::Etcd(_, way) | Self::Dynamo(_, way) | Self::Firestore(_, way) => Arc::clone(way),
             Self::Sqlite(_) | Self::Pg(_) => panic!("this side has no proxy"),
         }
     }
@@ -119,6 +127,7 @@ impl Side {
             Self::Etcd(db, proxy) => {
                 format!("{{ type: etcd, peers: [{:?}], prefix: {:?} }}", proxy.url(), db.prefix)
             }
+            Self::Firestore(db, proxy) => db.yaml(proxy.port),
             Self::Sqlite(db) => db.yaml(),
             Self::Pg(db) => format!("{{ type: postgresql, conn_string: {:?} }}", db.url()),
         }
@@ -129,7 +138,7 @@ impl Side {
             Self::Sqlite(db) => db.dump(now_us),
             Self::Pg(db) => db.dump(now_us),
             Self::Etcd(..) => panic!("expiries in etcd are not exact: compare the whole side"),
-            Self::Dynamo(..) => panic!("a table stores whole seconds: compare the whole side"),
+            Self::Dynamo(..) | Self::Firestore(..) => panic!("it stores whole seconds: compare the whole side"),
         }
     }
 
@@ -146,6 +155,7 @@ impl Side {
                 all.lines().filter_map(|key| key.strip_prefix(&db.prefix)).map(str::to_owned).collect()
             }
             Self::Dynamo(db, _) => db.keys(prefix),
+            Self::Firestore(db, _) => db.read(prefix).values().map(|fields| firestore::text(&fields["key"])).collect(),
         }
     }
 
@@ -169,6 +179,7 @@ impl Side {
                 rows.into_iter().map(|row| (text(&row.key[db.prefix.len()..]), version(row.value))).collect()
             }
             Self::Dynamo(db, _) => table::hot(db),
+            Self::Firestore(db, _) => versions(&db.read("/hot/")),
         }
     }
 
@@ -184,6 +195,11 @@ impl Side {
     fn seconds(&self, now_us: i128) -> boto::Lines {
         match self {
             Self::Dynamo(db, _) => db.dump(now_us),
+            Self::Firestore(db, _) => db
+                .dump()
+                .into_iter()
+                .map(|(key, (value, at, revision))| (key, (value, at.map(|at| at / 1_000_000), revision)))
+                .collect(),
             _ => boto::lines(&self.dump(now_us)),
         }
     }
@@ -192,6 +208,7 @@ impl Side {
     pub fn lines(&self) -> Lines {
         match self {
             Self::Etcd(db, _) => db.dump(),
+            Self::Firestore(db, _) => db.dump().into_iter().filter(|(_, line)| !line.0.is_empty()).collect(),
             Self::Dynamo(db, _) => {
                 let micros = |(key, (value, at, revision)): (String, (String, Option<i128>, String))| {
                     (key, (value, at.map(|at| at * 1_000_000), revision))
@@ -205,10 +222,18 @@ impl Side {
     /// Fails unless the sink has exactly this source's items, as the stores' own tools show them.
     pub fn assert_in(&self, sink: &Self) {
         match (self, sink) {
-            (_, Self::Etcd(..)) => return assert_near(&self.lines(), &sink.lines(), false),
+            (_, Self::Etcd(..)) | (Self::Etcd(..), Self::Firestore(..)) => {
+                return assert_near(&self.lines(), &sink.lines(), false);
+            }
             (Self::Etcd(..), Self::Dynamo(..)) => return assert_near(&self.lines(), &sink.lines(), true),
             (Self::Etcd(..), _) => {
                 return assert_near(&self.lines(), &lines(&sink.dump(now_us())), matches!(sink, Self::Sqlite(_)));
+            }
+            // A revision gets or loses its form on the way.
+            (Self::Firestore(..), _) | (_, Self::Firestore(..)) => {
+                let mut both = [self, sink].map(|side| side.seconds(now_us()));
+                both.iter_mut().flat_map(BTreeMap::values_mut).for_each(|line| line.2.clear());
+                return boto::assert_exact(&both[0], &both[1]);
             }
             (Self::Dynamo(..), _) | (_, Self::Dynamo(..)) => {
                 let now = now_us();
@@ -229,6 +254,7 @@ impl Side {
             Self::Pg(db) => db.put(&item),
             Self::Etcd(db, _) => db.put(key, value.as_bytes()),
             Self::Dynamo(db, _) => db.fill(&[item]),
+            Self::Firestore(db, _) => db.write([firestore::document(&item)]),
         }
     }
 
@@ -239,6 +265,7 @@ impl Side {
             Self::Pg(db) => db.delete(key),
             Self::Etcd(db, _) => db.delete(key),
             Self::Dynamo(db, _) => db.delete(key),
+            Self::Firestore(db, _) => db.write([(firestore::id(key), None)]),
         }
     }
 
@@ -408,6 +435,7 @@ fn turns(side: &Side) -> Box<dyn FnMut(u64)> {
     match side {
         Side::Etcd(db, _) => etcd_turns(db),
         Side::Dynamo(db, _) => table::turns(db),
+        Side::Firestore(db, _) => firestore_turns(Arc::clone(db)),
         _ => {
             let (side, mut client) = (side.clone(), Statements::of(side));
             Box::new(move |n| {
@@ -466,6 +494,26 @@ fn etcd_turns(db: &Arc<EtcdDb>) -> Box<dyn FnMut(u64)> {
         all.push(TxnOp::put(db.stored(&key), value, Some(options)));
         runtime.block_on(client.txn(Txn::new().and_then(all))).unwrap();
     })
+}
+
+fn firestore_turns(db: Arc<FirestoreDb>) -> Box<dyn FnMut(u64)> {
+    Box::new(move |n| {
+        let write = |key: String, value: Option<String>, expires| match value {
+            Some(value) => firestore::document(&Item { key, value: Some(value.into()), expires, revision: uuid(n) }),
+            None => (firestore::id(key), None),
+        };
+        let (key, until, _) = kept_alive(n);
+        let alive = write(key, Some("alive".into()), Some(until * 1_000));
+        db.write(turn(n).into_iter().map(|(key, value)| write(key, value, None)).chain([alive]));
+    })
+}
+
+/// The versions in the documents of hot keys.
+pub fn versions(documents: &Documents) -> Hot {
+    documents
+        .values()
+        .map(|fields| (firestore::text(&fields["key"]), number(&firestore::text(&fields["value"]))))
+        .collect()
 }
 
 /// The version in the value of a hot key.

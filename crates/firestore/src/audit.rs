@@ -1,0 +1,89 @@
+//! Converts the documents of Teleport's audit log (`lib/events/firestoreevents`) to events and back. Pure.
+//!
+//! An event's id is the id of its document, a UUID. So it is the same after a round trip through another backend.
+
+use std::sync::Arc;
+
+use driftless_core::convert::{Converter, Events, LeftOut, Verdict};
+use driftless_core::error::Result;
+use driftless_core::model::{Event, Micros, Row, Table};
+use uuid::Uuid;
+
+use crate::api::value::ValueType::{IntegerValue, StringValue};
+use crate::body::{CREATED, Fields, KIND, LARGEST, SECOND};
+use crate::convert::no_patches;
+
+/// For an event outside a session, Teleport stores a random UUID here, and driftless the event's id.
+const SESSION: &str = "sessionID";
+const FIELDS: &str = "fields";
+/// The event's time in microseconds. It is written only if the time or the session does not follow from the event's
+/// own fields. Teleport ignores it.
+const ORIGIN: &str = "driftlessOrigin";
+
+#[derive(Default)]
+pub(crate) struct EventDocuments(Arc<Table>);
+
+impl Events for EventDocuments {
+    fn table(&self) -> &Arc<Table> {
+        &self.0
+    }
+
+    /// A collection has no shape.
+    fn refuse_other(&self, _: &Table) -> Result<()> {
+        Ok(())
+    }
+
+    fn has_kind(&self, row: Row<'_>, kind: &str) -> bool {
+        Fields::decode(row.body).is_ok_and(|stored| stored.text(KIND) == Some(kind))
+    }
+
+    fn decode(&self, row: Row<'_>) -> Option<Event> {
+        let stored = Fields::decode(row.body).ok()?;
+        let (text, created) = (stored.text(FIELDS)?, stored.integer(CREATED)?.checked_mul(SECOND)?);
+        let fields = serde_json::from_str(text).ok()?;
+        let (time, session) = match stored.integer(ORIGIN) {
+            Some(time) => (time, stored.text(SESSION).filter(|session| session.as_bytes() != row.key)),
+            None => (Event::time_within(&fields, created), Event::sid(&fields)),
+        };
+        let id = Uuid::try_parse_ascii(row.key).unwrap_or_else(|_| Uuid::new_v5(&Uuid::NAMESPACE_OID, row.key));
+        let (kind, session) = (stored.text(KIND)?.to_owned(), session.map(str::to_owned));
+        Some(Event { time, id, kind, session, fields, text: Some(text.to_owned()), created, expires: None })
+    }
+
+    fn encode(&self, event: &Event) -> Result<(Vec<u8>, Vec<u8>), LeftOut> {
+        let (id, created) = (event.id.to_string(), event.time.div_euclid(SECOND));
+        let text = event.text.clone().map_or_else(|| serde_json::to_string(&event.fields), Ok);
+        let implied = (Event::time_within(&event.fields, created * SECOND), Event::sid(&event.fields));
+        let index = event.fields.get("ei").and_then(serde_json::Value::as_i64).filter(|index| *index != 0);
+        let body = Fields::default()
+            .with(SESSION, StringValue(event.session.as_ref().unwrap_or(&id).clone()))
+            .with("eventIndex", index.map(IntegerValue))
+            .with(KIND, StringValue(event.kind.clone()))
+            .with("eventNamespace", StringValue("default".into()))
+            .with(CREATED, IntegerValue(created))
+            .with(FIELDS, StringValue(text.map_err(|_| LeftOut::Malformed)?))
+            .with(ORIGIN, (implied != (event.time, event.session.as_deref())).then_some(IntegerValue(event.time)))
+            .encode();
+        if body.len() > LARGEST { Err(LeftOut::TooLarge) } else { Ok((id.into_bytes(), body)) }
+    }
+}
+
+/// Copies events between two collections unchanged.
+impl Converter for EventDocuments {
+    fn translate(&self, _: Row<'_>, _: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
+        Ok(Verdict::AsIs)
+    }
+
+    fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
+        Err(no_patches())
+    }
+
+    fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
+        Ok(source.body == sink.body)
+    }
+
+    /// A document holds no expiry: auth servers delete old events.
+    fn expired(&self, _: Row<'_>, _: bool, _: Micros) -> Result<bool> {
+        Ok(false)
+    }
+}

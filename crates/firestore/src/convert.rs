@@ -1,0 +1,92 @@
+//! Reads and writes Teleport's items as bodies. Pure.
+
+use std::borrow::Cow;
+
+use driftless_core::convert::{Bodies, Codec, LeftOut};
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Item, Micros, Row};
+
+use crate::api::value::ValueType::{BytesValue, IntegerValue, StringValue};
+use crate::body::{
+    Contents, EXPIRES, Fields, LARGEST, LONGEST_KEY, REVISION, REVISION_PREFIX, SECOND, VALUE, prefixed,
+};
+
+/// Nanoseconds in the unit of `expires`.
+const UNIT: i128 = 1_000_000_000;
+
+pub(crate) struct ItemDocuments;
+
+impl Codec for ItemDocuments {
+    fn item(&self, row: Row<'_>) -> Result<Item> {
+        let mut fields = Fields::decode(row.body)?;
+        Ok(Item {
+            value: fields
+                .take_bytes(VALUE)
+                .ok_or_else(|| Error::corrupt("cannot read an item: its value has no bytes"))?,
+            expires: fields.integer(EXPIRES).map(|second| i128::from(second) * UNIT),
+            revision: fields.text(REVISION).unwrap_or_default().into(),
+        })
+    }
+
+    fn encode(&self, row: Row<'_>, item: &Item, now: Micros, out: &mut Vec<u8>) -> Result<()> {
+        let expires = item.expires.map(|at| i64::try_from((at + UNIT - 1).div_euclid(UNIT)).unwrap_or(i64::MAX));
+        let revision = Some(String::from_utf8_lossy(&item.revision)).filter(|revision| !revision.is_empty());
+        let fields = Fields::default()
+            .with(VALUE, BytesValue(item.value.clone()))
+            .with(EXPIRES, expires.map(IntegerValue))
+            .with(REVISION, revision.map(|revision| StringValue(prefixed(&revision))))
+            .with("timestamp", IntegerValue(if row.at == 0 { now } else { row.at } / SECOND));
+        out.extend(fields.encode());
+        Ok(())
+    }
+
+    fn expired(&self, row: Row<'_>, now: Micros) -> Result<bool> {
+        Ok(self.item(row)?.expired(now))
+    }
+
+    fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
+        Ok(self.item(source)? == self.item(sink)?)
+    }
+
+    fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
+        Err(no_patches())
+    }
+
+    fn unit(&self) -> i128 {
+        UNIT
+    }
+
+    fn may_leave_out(&self, row: Row<'_>) -> bool {
+        row.body.len() > LARGEST || !(1..=LONGEST_KEY).contains(&row.key.len())
+    }
+
+    fn left_out(&self, key: &[u8], item: &Item) -> Result<Option<LeftOut>> {
+        let is_too_large = item.value.len() + item.revision.len() > LARGEST || Contents::State.id(key).is_none();
+        Ok(is_too_large.then_some(LeftOut::TooLarge))
+    }
+
+    fn holds_revision(&self, revision: &[u8]) -> bool {
+        revision.starts_with(REVISION_PREFIX.as_bytes())
+    }
+}
+
+impl Bodies for ItemDocuments {
+    fn expires(&self, row: Row<'_>) -> Result<Option<bool>> {
+        Ok(Some(self.item(row)?.expires.is_some()))
+    }
+
+    fn value<'a>(&self, row: Row<'a>) -> Result<Option<Cow<'a, [u8]>>> {
+        Ok(Some(self.item(row)?.value.into()))
+    }
+
+    /// The body does not contain the key, so a new key does not change it.
+    fn rewrite(&self, row: Row<'_>, _: Option<&[u8]>, value: Option<&[u8]>, out: &mut Vec<u8>) -> Result<bool> {
+        let Some(value) = value else { return Ok(false) };
+        out.extend(Fields::decode(row.body)?.with(VALUE, BytesValue(value.to_vec())).encode());
+        Ok(true)
+    }
+}
+
+pub(crate) fn no_patches() -> Error {
+    Error::bug("cannot complete a partial row: Firestore sends and takes whole documents")
+}

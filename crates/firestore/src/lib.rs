@@ -1,0 +1,50 @@
+//! Firestore: one collection with a Teleport cluster's state, or with its audit events.
+//!
+//! | file | what |
+//! |---|---|
+//! | `settings`, `endpoint` | read the configuration; open a side, and check it |
+//! | `client`, `query` | the connection, credentials and errors; builds queries |
+//! | `body`, `convert`, `audit` | documents as rows, as items, and as events; pure |
+//! | `store` | reads the current rows |
+//! | `listener` | turns the messages of `Listen` into steps between consistent points; pure |
+//! | `series`, `source` | runs a listener and keeps its last steps; sends them as batches |
+//! | `sink`, `lane` | the records of pipelines; one `Commit` for each commit of a lane |
+//!
+//! Firestore has no log. `Listen` sends states, and may merge writes. Its protocol is described in
+//! <https://cloud.google.com/firestore/docs/reference/rpc/google.firestore.v1#listenresponse>.
+//!
+//! Of driftless, this crate uses only `driftless-core`. Start at [`REGISTRATION`].
+#![warn(unreachable_pub)]
+
+mod audit;
+mod body;
+mod client;
+mod convert;
+mod endpoint;
+mod lane;
+mod listener;
+#[cfg(test)]
+mod listener_tests;
+mod query;
+mod series;
+mod settings;
+mod sink;
+mod source;
+mod store;
+
+use std::sync::Arc;
+
+use driftless_core::endpoint::Registration;
+use driftless_core::model::Backend;
+use googleapis_tonic_google_firestore_v1::google::firestore::v1 as api;
+pub use settings::Options;
+
+/// What a program needs to offer this backend.
+pub const REGISTRATION: Registration = Registration {
+    backend: Backend("firestore"),
+    aliases: &[],
+    read: settings::read,
+    codec: |_| Ok(Arc::new(convert::ItemDocuments)),
+    raw: Some(|_| Arc::new(audit::EventDocuments::default())),
+    events: Some(|| Ok(Arc::new(audit::EventDocuments::default()))),
+};

@@ -1,0 +1,222 @@
+//! Turns the messages of `Listen` into *steps*: the changes between two consistent points. Pure.
+//!
+//! The listener has an *index*: the update time of each document at the last consistent point. With it, it finds what
+//! the stream does not say:
+//! - After `RESET`, the service sends everything again. A document that it leaves out was deleted.
+//! - A resumed stream may omit deletes, and sends a count instead. If that differs, the listener starts over.
+//! - A scan may copy a document that lives only between two consistent points. The listener then deletes it.
+
+use std::collections::{BTreeMap, HashMap};
+
+use driftless_core::model::Micros;
+
+use crate::api::listen_response::ResponseType;
+use crate::api::target_change::TargetChangeType;
+use crate::api::{Document, TargetChange};
+use crate::body::{Contents, id_of, micros};
+
+/// The id of the target that selects the documents. All others only ask for a consistent point.
+pub(crate) const TARGET: i32 = 1;
+/// About how many bytes a document takes in the index or in a step, without its body.
+pub(crate) const ENTRY_BYTES: usize = 200;
+
+/// What has happened to a document.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) enum Change {
+    Put { updated: Micros, body: Body },
+    Delete,
+}
+
+impl Change {
+    pub(crate) fn updated(&self) -> Option<Micros> {
+        if let Self::Put { updated, .. } = self { Some(*updated) } else { None }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) enum Body {
+    Held(Vec<u8>),
+    /// There was no room for it. Read the document at the time of its step.
+    Dropped,
+    /// The document is no row of this side.
+    Foreign,
+}
+
+/// The changes up to a consistent point, by the ids of their documents.
+pub(crate) struct Step {
+    pub(crate) time: Micros,
+    pub(crate) changes: Vec<(String, Change)>,
+    pub(crate) bytes: usize,
+}
+
+/// What the caller must do after a message.
+pub(crate) enum Outcome {
+    Wait,
+    Deliver(Step),
+    /// Open a new stream.
+    StartOver,
+    /// The service has removed the target, with this gRPC code.
+    Removed(i32),
+}
+
+pub(crate) struct Listener {
+    contents: Contents,
+    /// Bytes of bodies that a step may hold.
+    room: usize,
+    /// For each id, the update time, and the last round in which the service has sent it.
+    index: HashMap<String, (Micros, u64)>,
+    /// Counts the times that the service has begun to send everything.
+    round: u64,
+    /// Whether that has happened since the last consistent point.
+    is_reset: bool,
+    is_current: bool,
+    pending: BTreeMap<String, Change>,
+    held: usize,
+    /// Documents that a scan has read in a version which the index lacks, with the time of the last such read.
+    reads: HashMap<String, Micros>,
+    /// The last consistent point, and the token that resumes there.
+    reached: Option<Micros>,
+    token: Option<Vec<u8>>,
+}
+
+impl Listener {
+    pub(crate) fn new(contents: Contents, room: usize) -> Self {
+        let (index, pending, reads, reached, token) = Default::default();
+        Self {
+            contents,
+            room,
+            index,
+            round: 0,
+            is_reset: false,
+            is_current: false,
+            pending,
+            held: 0,
+            reads,
+            reached,
+            token,
+        }
+    }
+
+    /// Returns about how much memory the ids take.
+    pub(crate) fn bytes(&self) -> usize {
+        self.index.len().max(self.pending.len()) * ENTRY_BYTES
+    }
+
+    /// Notes that a new stream begins. Returns the token that it must present, if any.
+    pub(crate) fn connect(&mut self) -> Option<Vec<u8>> {
+        (self.pending, self.held, self.is_current) = (BTreeMap::new(), 0, false);
+        if self.token.is_none() {
+            (self.round, self.is_reset) = (self.round + 1, true);
+        }
+        self.token.clone()
+    }
+
+    /// Makes the next stream send everything.
+    fn forget_token(&mut self) {
+        self.token = None;
+    }
+
+    /// Notes that a snapshot or a repair has read `document` at this time.
+    pub(crate) fn note_read(&mut self, document: &Document, at: Micros) {
+        let id = id_of(&document.name);
+        if self.index.get(id).map(|(updated, _)| *updated) != document.update_time.map(micros) {
+            self.reads.entry(id.to_owned()).and_modify(|last| *last = at.max(*last)).or_insert(at);
+        }
+    }
+
+    pub(crate) fn take(&mut self, message: ResponseType) -> Outcome {
+        let (name, removed_from) = match message {
+            ResponseType::TargetChange(change) => return self.target_changed(change),
+            ResponseType::Filter(filter)
+                if filter.target_id == TARGET && filter.count.try_into() != Ok(self.count()) =>
+            {
+                self.forget_token();
+                return Outcome::StartOver;
+            }
+            ResponseType::Filter(_) => return Outcome::Wait,
+            ResponseType::DocumentChange(change) => match change.document {
+                Some(document) if change.target_ids.contains(&TARGET) => return self.put(document),
+                Some(document) => (document.name, change.removed_target_ids),
+                None => return Outcome::StartOver,
+            },
+            ResponseType::DocumentDelete(change) => (change.document, change.removed_target_ids),
+            ResponseType::DocumentRemove(change) => (change.document, change.removed_target_ids),
+        };
+        if removed_from.contains(&TARGET) {
+            self.pending.insert(id_of(&name).to_owned(), Change::Delete);
+        }
+        Outcome::Wait
+    }
+
+    fn put(&mut self, document: Document) -> Outcome {
+        let (id, Some(updated)) = (id_of(&document.name).to_owned(), document.update_time.map(micros)) else {
+            return Outcome::StartOver;
+        };
+        if let Some((_, round)) = self.index.get_mut(&id).filter(|(known, _)| *known == updated) {
+            *round = self.round;
+            self.pending.remove(&id);
+            return Outcome::Wait;
+        }
+        let body = match self.contents.row(document) {
+            None => Body::Foreign,
+            Some((_, body)) if self.held + body.len() > self.room => Body::Dropped,
+            Some((_, body)) => {
+                self.held += body.len();
+                Body::Held(body)
+            }
+        };
+        self.pending.insert(id, Change::Put { updated, body });
+        Outcome::Wait
+    }
+
+    /// Returns how many documents the stream has announced.
+    fn count(&self) -> usize {
+        let kept = self.index.iter().filter(|(id, (_, round))| *round == self.round && !self.pending.contains_key(*id));
+        kept.count() + self.pending.values().filter(|change| **change != Change::Delete).count()
+    }
+
+    fn target_changed(&mut self, change: TargetChange) -> Outcome {
+        let is_global = change.target_ids.is_empty();
+        if !is_global && !change.target_ids.contains(&TARGET) {
+            return Outcome::Wait;
+        }
+        match (change.target_change_type(), change.read_time.map(micros)) {
+            (TargetChangeType::Remove, _) => {
+                self.forget_token();
+                return Outcome::Removed(change.cause.unwrap_or_default().code);
+            }
+            (TargetChangeType::Reset, _) => {
+                self.forget_token();
+                self.connect();
+            }
+            (TargetChangeType::Current, _) => self.is_current = true,
+            // A new stream may begin at a time that an earlier one has passed.
+            (TargetChangeType::NoChange, Some(time)) if is_global && self.is_current && self.reached < Some(time) => {
+                (self.reached, self.token) = (Some(time), Some(change.resume_token).filter(|token| !token.is_empty()));
+                return Outcome::Deliver(self.step(time));
+            }
+            _ => {}
+        }
+        Outcome::Wait
+    }
+
+    fn step(&mut self, time: Micros) -> Step {
+        let mut changes = std::mem::take(&mut self.pending);
+        changes.retain(|id, change| match change {
+            Change::Put { updated, .. } => {
+                self.index.insert(id.clone(), (*updated, self.round));
+                true
+            }
+            Change::Delete => self.index.remove(id).is_some(),
+        });
+        if std::mem::take(&mut self.is_reset) {
+            changes.extend(
+                self.index.extract_if(|_, (_, round)| *round != self.round).map(|(id, _)| (id, Change::Delete)),
+            );
+        }
+        let passed = self.reads.extract_if(|_, at| *at <= time);
+        changes.extend(passed.filter(|(id, _)| !self.index.contains_key(id)).map(|(id, _)| (id, Change::Delete)));
+        let bytes = std::mem::take(&mut self.held) + changes.len() * ENTRY_BYTES;
+        Step { time, changes: changes.into_iter().collect(), bytes }
+    }
+}

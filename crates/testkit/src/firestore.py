@@ -1,0 +1,52 @@
+# Makes calls of Google's Firestore client: one JSON line for each request and response. Bytes are {"bytes": "<hex>"}.
+import functools, json, sys, threading, time
+
+from google.cloud import firestore
+from google.cloud.firestore_v1.base_query import FieldFilter
+
+client = functools.cache(firestore.Client)
+histories = {}
+
+
+def write(collection, documents):
+    batch = collection._client.batch()
+    for name, fields in documents:
+        batch.delete(collection.document(name)) if fields is None else batch.set(collection.document(name), fields)
+    batch.commit()
+
+
+def read(collection, prefix):
+    for operator, end in ((">=", b""), ("<", b"\xff")) if prefix else ():
+        collection = collection.where(filter=FieldFilter("key", operator, prefix.encode() + end))
+    return {document.id: document.to_dict() for document in collection.stream()}
+
+
+def history(collection, prefix):
+    """Returns the states under a prefix that a reader has seen since the first call. No prefix ends the reader."""
+    project = collection._client.project
+    if not prefix:
+        return histories.pop(project)[1]
+    is_new = project not in histories
+    lock, states = histories.setdefault(project, (threading.Lock(), []))
+
+    def look():
+        with lock:
+            state = read(collection, prefix)
+            if states[-1:] != [state]:
+                states.append(state)
+            return list(states)
+
+    def watch():
+        while project in histories:
+            look()
+            time.sleep(0.2)
+
+    if is_new:
+        threading.Thread(target=watch, daemon=True).start()
+    return look()
+
+
+for line in sys.stdin:
+    call, project, name, argument = json.loads(line, object_hook=lambda o: bytes.fromhex(o["bytes"]) if "bytes" in o else o)
+    answer = globals()[call](client(project).collection(name), argument)
+    print(json.dumps(answer, default=lambda value: {"bytes": value.hex()}), flush=True)
