@@ -101,6 +101,7 @@ impl Cluster {
             (Some("sqlite" | "dir"), Store::Sqlite(keys)) => Store::Sqlite(keys.merge(storage.clone())),
             (Some("dynamodb"), _) => Store::DynamoDb(storage.clone()),
             (Some("postgresql" | "postgres"), _) => Store::Postgres(storage.clone()),
+            (Some("firestore"), _) => Store::Firestore(storage.clone()),
             (Some("etcd"), _) => Store::Etcd(storage.clone()),
             (Some(other), _) => Store::Unsupported(shown(other).to_owned()),
             (None, default) => default,

@@ -120,13 +120,16 @@ fn aws(aws: &Cloud<'_>) -> Result<Keys> {
 }
 
 fn gcp(gcp: &Cloud<'_>) -> Result<Keys> {
-    let mut recordings =
-        format!("gs://{}?projectID={}", gcp.required("sessionRecordingBucket")?, gcp.required("projectId")?);
     // The chart mounts a secret with credentials, unless the secret's name is set to "".
-    if !gcp.keys.has("credentialSecretName") || gcp.keys.get("credentialSecretName").is_some() {
-        recordings += "&credentialsPath=/etc/teleport-secrets/gcp-credentials.json";
-    }
-    Ok(gcp.storage("firestore", vec![format!("firestore://{}", gcp.required("auditLogTable")?)], recordings))
+    let has_secret = !gcp.keys.has("credentialSecretName") || gcp.keys.get("credentialSecretName").is_some();
+    let (project, file) =
+        (gcp.required("projectId")?, has_secret.then_some("/etc/teleport-secrets/gcp-credentials.json"));
+    let query =
+        format!("?projectID={project}{}", file.map(|file| format!("&credentialsPath={file}")).unwrap_or_default());
+    let audit = vec![format!("firestore://{}{query}", gcp.required("auditLogTable")?)];
+    let storage = gcp.storage("firestore", audit, format!("gs://{}{query}", gcp.required("sessionRecordingBucket")?));
+    let storage = storage.set_text("project_id", project).set_text("collection_name", gcp.required("backendTable")?);
+    Ok(file.into_iter().fold(storage, |storage, file| storage.set_text("credentials_path", file)))
 }
 
 fn azure(azure: &Cloud<'_>) -> Result<Keys> {

@@ -192,14 +192,14 @@ impl Plan {
     }
 }
 
-const AUDIT_ROUTES: &str =
-    "driftless copies DynamoDB or PostgreSQL into either of these, log files into a folder, and Athena into Athena";
+const AUDIT_ROUTES: &str = "driftless copies DynamoDB, Firestore or PostgreSQL into any of these, log files into a folder, \
+     and Athena into Athena";
 
 /// Returns the kinds of URI that a destination of this layout may have, for messages.
 fn forms(layout: &str) -> &'static str {
     match layout {
-        "teleport" => "dynamodb://, postgresql://, etcd:// or sqlite://",
-        "audit" => "dynamodb:// or postgresql://",
+        "teleport" => "dynamodb://, firestore://, postgresql://, etcd:// or sqlite://",
+        "audit" => "dynamodb://, firestore:// or postgresql://",
         "audit_log" => "file://",
         "athena" | "raw" => "an athena:// URI that has this parameter",
         _ => "s3://, gs://, azblob:// or file://",
@@ -233,11 +233,12 @@ fn inherit(dst: Store, src: &Store) -> Store {
         // Another prefix of the same cluster needs the same certificates.
         return Store::Etcd(src.clone().merge(dst.clone()).merge(src.only(&["peers"])));
     }
-    let (Store::DynamoDb(src) | Store::Postgres(src)) = src else { return dst };
+    let (Store::DynamoDb(src) | Store::Firestore(src) | Store::Postgres(src)) = src else { return dst };
     let inherited = src.only(&[NEW_TABLE, &[RETENTION]].concat());
     match dst {
         Store::DynamoDb(keys) => Store::DynamoDb(inherited.merge(keys)),
         Store::Postgres(keys) => Store::Postgres(inherited.only(&[RETENTION]).merge(keys)),
+        Store::Firestore(keys) => Store::Firestore(src.only(&[RETENTION, "credentials_path"]).merge(keys)),
         other => other,
     }
 }
@@ -245,7 +246,7 @@ fn inherit(dst: Store, src: &Store) -> Store {
 /// Fills the empty entries of `chosen` with destinations from `free`. `chosen` has one entry for each audit store in
 /// `sources`. Prefers a destination of the same type as the source.
 fn assign(sources: &[Store], free: &mut Vec<Store>, chosen: &mut [Option<Store>], adapt: fn(Store, &Store) -> Store) {
-    let is_table = |store: &Store| matches!(store, Store::DynamoDb(_) | Store::Postgres(_));
+    let is_table = |store: &Store| matches!(store, Store::DynamoDb(_) | Store::Firestore(_) | Store::Postgres(_));
     for may_convert in [false, true] {
         for (src, chosen) in sources.iter().zip(chosen.iter_mut()).filter(|(_, chosen)| chosen.is_none()) {
             let fits = |dst: &Store| dst.name() == src.name() || (may_convert && is_table(src) && is_table(dst));

@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 
 use super::cluster::{Cluster, without_empty_end};
 use super::plan::Plan;
-use super::store::{RETENTION, Store, dynamodb_retention};
+use super::store::{FIRESTORE, Part, RETENTION, Store, dynamodb_retention};
 use super::uri::{Uri, decode};
 
 /// The keys of `storage:` that say where a backend is, and how to log in to PostgreSQL.
-const ADDRESS: [&str; 6] = ["table_name", "conn_string", FEED, "peers", "prefix", "path"];
+const ADDRESS: [&str; 7] = ["table_name", "collection_name", "conn_string", FEED, "peers", "prefix", "path"];
 const LOGIN: [&str; 3] = ["auth_mode", "gcp_connection_name", "gcp_ip_type"];
 const FEED: &str = "change_feed_conn_string";
 /// The keys for etcd that stay unless the destination sets them.
@@ -57,10 +57,12 @@ pub(super) fn write(
 
 impl<'a> Draft<'a> {
     fn replica(&self, source: &Store) -> Option<&'a Store> {
+        // State and events may share a collection, and so an address.
+        let is_state = std::ptr::eq(source, &self.cluster.state);
         self.plan
             .pipelines
             .iter()
-            .find(|pipeline| pipeline.src.address() == source.address())
+            .find(|pipeline| (pipeline.part == Part::State) == is_state && pipeline.src.address() == source.address())
             .map(|pipeline| &pipeline.dst)
     }
 
@@ -172,6 +174,7 @@ impl<'a> Draft<'a> {
             _ if self.read()?.state.address() == replica.address() => return Ok(()),
             Store::DynamoDb(keys) => ("dynamodb", keys),
             Store::Postgres(keys) => ("postgresql", keys),
+            Store::Firestore(keys) => ("firestore", keys),
             Store::Etcd(keys) => ("etcd", keys),
             Store::Sqlite(keys) => ("sqlite", keys),
             _ => return Ok(()),
@@ -179,7 +182,10 @@ impl<'a> Draft<'a> {
         if replica.name() != self.cluster.state.name() || self.storage("type").is_null() {
             self.set_storage("type", kind)?;
         }
-        for key in ADDRESS.into_iter().chain(LOGIN).chain(ETCD.into_iter().filter(|key| keys.has(key))) {
+        let has_firestore = [replica, &self.cluster.state].iter().any(|store| matches!(store, Store::Firestore(_)));
+        let firestore = FIRESTORE.into_iter().filter(|_| has_firestore).map(|(key, _)| key);
+        for key in ADDRESS.into_iter().chain(firestore).chain(LOGIN).chain(ETCD.into_iter().filter(|key| keys.has(key)))
+        {
             self.set_storage(key, keys.json()[key].take())?;
         }
         if kind == "postgresql" && self.storage(FEED).is_string() && !keys.has(FEED) {
@@ -240,6 +246,12 @@ impl<'a> Draft<'a> {
                 let mut uri = if is_converted { Uri::parse("dynamodb://")? } else { old.clone() };
                 uri.host = keys.str("table_name").unwrap_or_default().to_owned();
                 uri.with("region", keys.str("region")).with("endpoint", keys.str("endpoint"))
+            }
+            (_, Some(Store::Firestore(keys))) => {
+                let mut uri = if is_converted { Uri::parse("firestore://")? } else { old.clone() };
+                uri.host = keys.str("collection_name").unwrap_or_default().to_owned();
+                let uri = FIRESTORE.into_iter().fold(uri, |uri, (key, name)| uri.with(name, keys.str(key)));
+                retention.into_iter().fold(uri, Uri::with_retention)
             }
             (_, Some(Store::Postgres(keys))) => {
                 let mut uri = Uri::parse(keys.str("conn_string").unwrap_or_default())?;

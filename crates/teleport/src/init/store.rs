@@ -23,6 +23,14 @@ pub const NEW_TABLE: &[&str] = &[
     "write_target_value",
 ];
 
+/// The keys of `storage:` that reach a Firestore database, each with its name in a URI.
+pub(crate) const FIRESTORE: [(&str, &str); 4] = [
+    ("project_id", "projectID"),
+    ("database_id", "databaseID"),
+    ("credentials_path", "credentialsPath"),
+    ("endpoint", "endpoint"),
+];
+
 /// The key that says how long Teleport keeps audit events.
 pub(crate) const RETENTION: &str = "retention_period";
 
@@ -62,6 +70,7 @@ impl fmt::Display for Part {
 #[derive(Clone)]
 pub(crate) enum Store {
     DynamoDb(Keys),
+    Firestore(Keys),
     Postgres(Keys),
     Etcd(Keys),
     Sqlite(Keys),
@@ -81,7 +90,7 @@ impl Store {
         let uri = Uri::parse(text)?;
         let parameters = uri.parameters();
         Ok(match (part, uri.scheme.as_str()) {
-            (_, "dynamodb" | "etcd" | "s3" | "gs" | "azblob") if uri.host.is_empty() => {
+            (_, "dynamodb" | "etcd" | "firestore" | "s3" | "gs" | "azblob") if uri.host.is_empty() => {
                 return Err(Error::config("the URI names no table, host or bucket after `://`"));
             }
             (_, "file" | "sqlite") if uri.path.is_empty() || !["", "localhost"].contains(&uri.host.as_str()) => {
@@ -93,6 +102,7 @@ impl Store {
                 let shared = storage.only(&[NEW_TABLE, &["region", "use_fips_endpoint", RETENTION]].concat());
                 Self::DynamoDb(shared.merge(parameters).set_text("table_name", uri.host))
             }
+            (Part::State | Part::Audit, "firestore") => firestore(&uri)?,
             (Part::State | Part::Audit, "postgresql" | "postgres") => postgres(uri),
             (Part::State, "sqlite") if uri.path.ends_with("/sqlite.db") => {
                 return Err(Error::config("the URI must name the folder; leave out /sqlite.db"));
@@ -120,6 +130,7 @@ impl Store {
     pub(crate) fn name(&self) -> &str {
         match self {
             Self::DynamoDb(_) => "DynamoDB",
+            Self::Firestore(_) => "Firestore",
             Self::Postgres(_) => "PostgreSQL",
             Self::Etcd(_) => "etcd",
             Self::Sqlite(_) => "SQLite",
@@ -136,7 +147,7 @@ impl Store {
 
     /// Returns how long Teleport keeps audit events here; `None` unless this is a table.
     pub(crate) fn retention(&self) -> Option<Retention> {
-        let (Self::DynamoDb(keys) | Self::Postgres(keys)) = self else { return None };
+        let (Self::DynamoDb(keys) | Self::Firestore(keys) | Self::Postgres(keys)) = self else { return None };
         keys.str(RETENTION).map_or(Some(Retention::USUAL), Retention::parse)
     }
 
@@ -149,6 +160,11 @@ impl Store {
             Self::DynamoDb(keys) | Self::Postgres(keys) | Self::Etcd(keys) | Self::Sqlite(keys) => {
                 let names = ["table_name", "region", "endpoint", "profile", "role_arn", "access_key"];
                 values(keys, &[&names[..], &["conn_string", "peers", "prefix", "path"]].concat())
+            }
+            Self::Firestore(keys) => {
+                let mut parts = values(keys, &["project_id", "database_id", "collection_name"]);
+                parts.retain(|part| part != "(default)");
+                vec![parts.join("/")]
             }
             // The name of a bucket is the same in all regions.
             Self::Objects(uri) | Self::Athena { events: uri, .. } => {
@@ -164,12 +180,30 @@ impl Store {
 /// Reads a PostgreSQL URI. Teleport's own options are in its fragment, which libpq does not understand.
 fn postgres(mut uri: Uri) -> Store {
     let mut keys = uri.options();
-    // These are the words that Go reads as true.
-    if matches!(keys.str("disable_cleanup"), Some("1" | "t" | "T" | "true" | "True" | "TRUE")) {
+    if is_true(keys.str("disable_cleanup")) {
         keys = keys.set_text(RETENTION, "forever");
     }
     uri.fragment.clear();
     Store::Postgres(keys.set_text("conn_string", uri.to_string()))
+}
+
+fn firestore(uri: &Uri) -> Result<Store> {
+    let parameters = uri.parameters();
+    if parameters.get("projectID").is_none() {
+        return Err(Error::config("the URI must name the project, as in firestore://COLLECTION?projectID=PROJECT"));
+    }
+    let forever = is_true(parameters.str("disableExpiredDocumentPurge")).then_some("forever");
+    let retention = (RETENTION, forever.or(parameters.str("eventRetentionPeriod")));
+    let all = FIRESTORE.map(|(key, name)| (key, parameters.str(name))).into_iter().chain([retention]);
+    let keys = Keys::default().set_text("collection_name", &uri.host);
+    Ok(Store::Firestore(
+        all.filter_map(|(key, text)| Some((key, text?))).fold(keys, |keys, (key, text)| keys.set_text(key, text)),
+    ))
+}
+
+/// Whether Go reads this word as true.
+fn is_true(word: Option<&str>) -> bool {
+    matches!(word, Some("1" | "t" | "T" | "true" | "True" | "TRUE"))
 }
 
 /// Adds the region to an S3 URI that has none.

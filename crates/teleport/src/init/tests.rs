@@ -149,12 +149,26 @@ fn azure_goes_to_the_stores_in_the_standbys_values() {
 }
 
 #[test]
-fn gcp_copies_only_recordings() {
+fn gcp_is_copied_into_another_project() {
     let recordings = "recordings, src: {type: objects, layout: recordings, uri: gs://tapes?projectID=p&credentialsPath=\
                       /etc/teleport-secrets/gcp-credentials.json}, dst: {type: objects, layout: recordings, uri: \
-                      gs://other?projectID=p}";
-    let warnings = ["state in firestore", "events in firestore", "`credentialsPath`"];
-    assert_init(GKE, "", &[("recordings", "gs://other?projectID=p")], &[recordings], &warnings);
+                      gs://other?projectID=p}, announced_by: audit";
+    let pipeline = |name: &str, layout: &str, collection: &str| {
+        let [src, dst] = ["p", "q"].map(|project| {
+            format!(
+                "{{type: firestore, {layout}project_id: {project}, collection_name: {collection}, \
+                 credentials_path: /etc/teleport-secrets/gcp-credentials.json}}"
+            )
+        });
+        format!("{name}, src: {src}, dst: {dst}")
+    };
+    let to = [
+        ("state", "firestore://b?projectID=q"),
+        ("audit", "firestore://a?projectID=q"),
+        ("recordings", "gs://other?projectID=p"),
+    ];
+    let (state, audit) = (pipeline("state", "", "b"), pipeline("audit", "layout: audit, ", "a"));
+    assert_init(GKE, "", &to, &[&state, &audit, recordings], &["needs the file in `credentials"; 5]);
 }
 
 #[test]
@@ -200,7 +214,8 @@ fn each_audit_store_takes_a_destination_of_its_own_type_first() {
         "recordings, src: {type: objects, layout: recordings, uri: s3://tapes}, \
          dst: {type: objects, layout: recordings, uri: file:///mnt/log/records}, announced_by: audit-2",
     ];
-    let warnings = ["in stdout", "add `--to-audit` with dynamodb:// or postgresql://", "`src` names no region"];
+    let warnings =
+        ["in stdout", "add `--to-audit` with dynamodb://, firestore:// or postgresql://", "`src` names no region"];
     assert_init(&cluster, "/mnt", &options, &expected, &warnings);
 }
 

@@ -27,6 +27,7 @@ const DYNAMODB: &[&str] = &[
     "access_key",
     "secret_key",
 ];
+const FIRESTORE: &[&str] = &["project_id", "database_id", "collection_name", "credentials_path", "endpoint"];
 const POSTGRES: &[&str] = &["conn_string", "change_feed_conn_string", "auth_mode"];
 const SQLITE: &[&str] = &["path", "busy_timeout", "events_off"];
 const ETCD: &[&str] = &[
@@ -175,6 +176,7 @@ fn keys(store: &Store, more: &[&str]) -> Keys {
     let (backend, keys) = match store {
         Store::DynamoDb(keys) => ("dynamodb", with_scheme(keys).only(&[DYNAMODB, more].concat())),
         Store::Postgres(keys) => ("postgresql", keys.only(&[POSTGRES, more].concat())),
+        Store::Firestore(keys) => ("firestore", keys.only(&[FIRESTORE, more].concat())),
         Store::Etcd(keys) => ("etcd", keys.only(ETCD)),
         Store::Sqlite(keys) => ("sqlite", keys.only(SQLITE)),
         Store::Objects(uri) => ("objects", Keys::default().set_text("uri", uri.to_string())),
@@ -205,11 +207,13 @@ fn advice(side: &str, store: &Store) -> Vec<String> {
     const HTTP: &str = "has `insecure: true`, because its endpoint does not encrypt; prefer `https://`";
     const CLOUD_SQL: &str = "cannot use the Cloud SQL connector; put the instance's address into `conn_string`";
     const KEY_FILE: &str = "needs the file in `credentialsPath` on the machine that runs driftless";
+    const CREDENTIALS: &str = "needs the file in `credentials_path` on the machine that runs driftless";
     let notes = match store {
         Store::DynamoDb(keys) => {
             let is_fips = keys.get("use_fips_endpoint").is_some() && keys.str("use_fips_endpoint") != Some("false");
             vec![(keys.get("region").is_none(), NO_REGION), (is_fips, FIPS), (is_unencrypted(keys), HTTP)]
         }
+        Store::Firestore(keys) => vec![(keys.get("credentials_path").is_some(), CREDENTIALS)],
         Store::Postgres(keys) => vec![(keys.get("gcp_connection_name").is_some(), CLOUD_SQL)],
         Store::Objects(uri) => {
             let has = |key| uri.parameters().get(key).is_some();

@@ -73,6 +73,8 @@ impl Uri {
     /// Sets the options with which Teleport keeps audit events in PostgreSQL this long.
     pub(crate) fn with_retention(self, retention: Retention) -> Self {
         match retention {
+            Retention::Forever if self.scheme == "firestore" => self.with("disableExpiredDocumentPurge", Some("true")),
+            _ if self.scheme == "firestore" => self.with("eventRetentionPeriod", Some(&retention.to_string())),
             Retention::Forever => self.with_option("disable_cleanup", Some("true")),
             Retention::For(_) => self.with_option("retention_period", Some(&retention.to_string())),
         }
