@@ -88,13 +88,13 @@ fn each_chart_mode_gives_a_valid_configuration() {
     let athena = "athenaURL: 'athena://a.b?locationS3=s3://long/events&largeEventsS3=s3://short/large'";
     let azure = "chartMode: azure\nazure: {databaseHost: a, databaseUser: u, sessionRecordingStorageAccount: \
                  a.blob.core.windows.net}";
-    let gcp = "chartMode: gcp\ngcp: {projectId: p, auditLogTable: a, sessionRecordingBucket: tapes}";
+    let gcp = "chartMode: gcp\ngcp: {projectId: p, backendTable: b, auditLogTable: a, sessionRecordingBucket: tapes}";
     let retention = "auth: {teleportConfig: {teleport: {storage: {retention_period: 1y}}}}";
     for (values, to, pipelines) in [
         (&*EKS.replace("auditLogTable: events", athena), "us-west-2", "state, audit, audit-large-events, recordings"),
         (&format!("{EKS}{retention}"), "/mnt --to-audit postgresql://b/audit", "state, audit, recordings"),
         (azure, "/mnt --to-audit dynamodb://events?region=us-west-2", "state, audit, recordings"),
-        (gcp, "/mnt", "recordings"),
+        (gcp, "/mnt --to-audit firestore://a?projectID=q", "state, audit, recordings"),
         ("chartMode: standalone", "/mnt", "state, audit, recordings"),
     ] {
         let finished = init(folder.path(), values, &format!("--helm-values in.yaml -o out.yaml --to {to}"));
