@@ -285,7 +285,8 @@ impl Capture {
         let journal = site.folder().join("state/read/journal");
         let disk: Arc<dyn Disk> = Arc::new(Folder::at(&journal));
         let running = site.capture();
-        site.wait("the capture has begun", PATIENCE, || journal.join("mark").exists());
+        // Without a snapshot, the next start would take one, and the puts would never come from the stream.
+        site.wait("the capture has begun", PATIENCE, || site.log().contains("the journal has a new snapshot"));
         assert!(running.stop(PATIENCE).success(), "{}", site.log());
         Self { site, disk }
     }
