@@ -1,7 +1,8 @@
 # Makes calls of Google's Firestore client: one JSON line for each request and response. Bytes are {"bytes": "<hex>"}.
-import functools, json, sys, threading, time
+import datetime, functools, json, sys, threading, time
 
 from google.cloud import firestore
+from google.cloud.firestore_v1._helpers import decode_dict
 from google.cloud.firestore_v1.base_query import FieldFilter
 
 client = functools.cache(firestore.Client)
@@ -15,10 +16,14 @@ def write(collection, documents):
     batch.commit()
 
 
-def read(collection, prefix):
+def read(collection, prefix, at=None):
     for operator, end in ((">=", b""), ("<", b"\xff")) if prefix else ():
         collection = collection.where(filter=FieldFilter("key", operator, prefix.encode() + end))
-    return {document.id: document.to_dict() for document in collection.stream()}
+    if at is None:
+        return {document.id: document.to_dict() for document in collection.stream()}
+    # In this release of the client, only its lower layer takes a time.
+    answers = collection._client._firestore_api.run_query(collection._prep_stream()[0] | {"read_time": at})
+    return {one.document.name.rpartition("/")[2]: decode_dict(one.document.fields, None) for one in answers if one.document.name}
 
 
 def history(collection, prefix):
@@ -31,7 +36,12 @@ def history(collection, prefix):
 
     def look():
         with lock:
-            state = read(collection, prefix)
+            # The emulator shows half of a commit in progress. Half of a transaction would stay in its past.
+            at = datetime.datetime.now(datetime.timezone.utc)
+            earlier, state = None, read(collection, prefix, at)
+            while state != earlier:
+                time.sleep(0.3)
+                earlier, state = state, read(collection, prefix, at)
             if states[-1:] != [state]:
                 states.append(state)
             return list(states)
@@ -39,7 +49,7 @@ def history(collection, prefix):
     def watch():
         while project in histories:
             look()
-            time.sleep(0.2)
+            time.sleep(0.01)
 
     if is_new:
         threading.Thread(target=watch, daemon=True).start()

@@ -224,7 +224,13 @@ impl Case {
     fn kill_in_commit(&self) {
         match &self.sink {
             // SQLite has no server, so its commit is under way inside the program.
-            Side::Sqlite(_) => self.site.start_until("sqlite-commit-open", 2).kill(),
+            Side::Sqlite(_) => {
+                self.site.start_until("sqlite-commit-open", 2).kill();
+                if matches!(self.source, Side::Firestore(..)) {
+                    // That was before its resync. The deletes of many such rounds would add up, and trip the brake.
+                    self.start().kill();
+                }
+            }
             Side::Pg(db) => {
                 let program = self.start();
                 let mut client = self.sink.client();
