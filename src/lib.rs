@@ -29,6 +29,8 @@ pub use driftless_engine::reason::Reason;
 pub use driftless_engine::status::BackupStatus;
 #[cfg(feature = "etcd")]
 pub use driftless_etcd as etcd;
+#[cfg(feature = "files")]
+pub use driftless_files as files;
 #[cfg(feature = "firestore")]
 pub use driftless_firestore as firestore;
 #[cfg(feature = "postgresql")]

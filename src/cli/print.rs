@@ -13,7 +13,8 @@ use driftless_core::model::{Level, time};
 use driftless_core::source::Evidence;
 use driftless_core::timing::wall_clock;
 use driftless_core::yaml::write::printable;
-use driftless_engine::status::BackupStatus;
+use driftless_engine::reason::Reason;
+use driftless_engine::status::{BackupStatus, ObjectStatus};
 use serde::Serialize;
 use serde_json::json;
 
@@ -133,7 +134,7 @@ fn copied_text(copied: &Copied) -> String {
     let left_out = counted([
         (copied.skipped_expired, "expired"),
         (copied.skipped_excluded, "excluded"),
-        (copied.skipped_unstorable, "too large or empty for the destination"),
+        (copied.skipped_unstorable, "that cannot be copied, for the reasons in the log"),
     ]);
     let left_out = if left_out.is_empty() { String::new() } else { format!("; left out: {}", left_out.join(", ")) };
     let what = match (items == written, removed) {
@@ -157,7 +158,7 @@ fn verified_text(verified: &Verified) -> String {
         (verified.different, "different"),
         (verified.unsettled, "unsettled"),
         (verified.repaired, "repaired"),
-        (verified.left_out, "left out because the destination cannot hold them"),
+        (verified.left_out, "left out because they cannot be copied"),
     ]));
     let verdict = if verified.equal { "equal" } else { "DIFFERENT" };
     let judged = if verified.live { "" } else { ", compared as is: no process runs this pipeline" };
@@ -209,10 +210,16 @@ pub(super) fn table(views: &[View]) -> String {
             view.unfit.as_ref().map(|why| format!("no failover is possible: {why}")),
             view.feed.map(|feed| feed.to_string()),
             view.backup.as_ref().map(backup_sentence),
-            (view.left_out > 0).then(|| format!("{} changes were left out, {why}", number(view.left_out))),
+            (view.left_out > 0 && view.objects.is_none())
+                .then(|| format!("{} changes were left out, {why}", number(view.left_out))),
             view.host.as_ref().map(|host| format!("runs on {host}")),
         ];
-        out.extend(all.iter().flatten().map(|said| wrapped(&format!("{}: {said}", view.name))));
+        let warnings = view
+            .objects
+            .iter()
+            .flat_map(|objects| &objects.warnings)
+            .filter(|one| !view.reasons.contains(&Reason::Problem((*one).clone())));
+        out.extend(all.iter().flatten().chain(warnings).map(|said| wrapped(&format!("{}: {said}", view.name))));
     }
     out
 }
@@ -279,12 +286,21 @@ fn sentence(view: &View) -> String {
             let why = if view.reasons.is_empty() { String::new() } else { format!(": {}", view.reasons) };
             format!("the replica is {} s behind{why}", lag.trunc())
         }
-        Some(_) if is_followed && view.consistent && view.reasons.is_empty() => match is_estimate(view) {
-            true => "the replica has all that the stream shows; the lag is an estimate".to_owned(),
-            false => "the replica is up to date".to_owned(),
+        Some(_) if is_followed && view.consistent && view.reasons.is_empty() => match &view.objects {
+            Some(objects) => objects_sentence(objects),
+            None if is_estimate(view) => "the replica has all that the stream shows; the lag is an estimate".to_owned(),
+            None => "the replica is up to date".to_owned(),
         },
         _ => view.reasons.to_string(),
     }
+}
+
+fn objects_sentence(ObjectStatus { listed, left_out, awaited, .. }: &ObjectStatus) -> String {
+    let which =
+        if *left_out == 0 { "every object".to_owned() } else { format!("all but {} objects", number(*left_out)) };
+    let listed = listed.map(|at| format!("the replica has {which} that the source listed at {at:.0}"));
+    let awaited = counted([(*awaited, "sessions have ended, and have no recording at the source yet")]);
+    [Vec::from_iter(listed), awaited].concat().join("; ")
 }
 
 /// Formats a head and rows as lines with aligned columns.

@@ -90,11 +90,15 @@ pub(super) fn held_lines(Held { hold, writes, deletes, .. }: &Held) -> Vec<Strin
 /// Formats the receipt of a pipeline that copies objects.
 fn objects_text(receipt: &Receipt) -> String {
     let Receipt { pipeline, last_change, objects, .. } = receipt;
+    let left_out = objects.as_ref().map_or(0, |objects| objects.left_out);
     let what = match (objects.as_ref().and_then(|objects| objects.count), last_change) {
-        (Some(count), _) if receipt.warnings.is_empty() => {
+        (Some(count), _) if left_out == 0 => {
             format!("has all {} objects of the source", number(count))
         }
-        (Some(count), _) => format!("has {} objects of the source", number(count)),
+        (Some(count), _) => format!("has {} objects of the source, and lacks {}", number(count), number(left_out)),
+        (None, Some(until)) if left_out > 0 => {
+            format!("lacks {} objects, and has the others up to {until}; later ones may be missing", number(left_out))
+        }
         (None, Some(until)) => format!("has every object up to {until}; later ones may be missing"),
         (None, None) => "may be incomplete: no driftless process on this machine has finished copying".to_owned(),
     };

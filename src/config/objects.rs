@@ -20,7 +20,7 @@ pub struct ObjectPipeline {
     pub dst: Settings,
     /// Whether a failback has swapped the file's `src` and `dst`.
     pub is_reversed: bool,
-    /// The name of a pipeline that copies audit events. Its upload events tell this pipeline about new recordings.
+    /// The name of a pipeline that copies audit events. Its events tell this pipeline about new recordings.
     pub announced_by: Option<String>,
     /// Time between two full listings. `None`: the default for the layout.
     pub list_every: Option<Duration>,
@@ -83,17 +83,13 @@ pub(super) fn read(section: &Section<'_>) -> Result<ObjectPipeline> {
     })
 }
 
-/// Fails unless each `announced_by` names a pipeline with `layout: audit` or `layout: audit_log`.
+/// Fails unless each `announced_by` names a pipeline with `layout: audit`.
 pub(super) fn check_announced_by(file: &str, objects: &[ObjectPipeline], others: &[Pipeline]) -> Result<()> {
-    let announces = |name: &String| {
-        objects.iter().any(|one| one.name == *name && one.src.layout == Layout::AuditLog)
-            || others.iter().any(|one| one.name == *name && one.is_audit())
-    };
+    let announces = |name: &String| others.iter().any(|one| one.name == *name && one.is_audit());
     match objects.iter().find(|one| one.announced_by.as_ref().is_some_and(|name| !announces(name))) {
         None => Ok(()),
         Some(one) => Err(Error::config(format!(
-            "cannot read {file}: `announced_by` of `{}` must name a pipeline of this file with `layout: audit` or \
-             `layout: audit_log`",
+            "cannot read {file}: `announced_by` of `{}` must name a pipeline of this file with `layout: audit`",
             one.name
         ))),
     }

@@ -28,6 +28,8 @@ fn samples() -> Vec<Value> {
         json!({"src": {"type": "dynamodb", "table_name": "state"}, "dst": topic}),
         json!({"src": {"type": "firestore", "project_id": "p", "collection_name": "a", "layout": "audit"},
             "dst": {"type": "firestore", "project_id": "p", "collection_name": "b", "layout": "audit"}}),
+        json!({"src": {"type": "files", "data_dir": "/a", "layout": "audit"},
+            "dst": {"type": "files", "path": "/b", "layout": "audit"}}),
         json!({"src": bucket, "dst": {"type": "objects", "uri": "file:///a"}}),
     ]
 }

@@ -57,7 +57,7 @@ pub(super) fn read(pipeline: &Section<'_>, side: Side, registry: &Registry) -> R
         let words = [("teleport", Dataset::Cluster), ("raw", Dataset::Raw), ("audit", Dataset::Audit)];
         let dataset = keys.choice("layout", &words)?.unwrap_or_default();
         if dataset == Dataset::Audit && backend.events.is_none() {
-            let what = "can be `audit` only for dynamodb, firestore and postgresql; Teleport keeps no audit events in this backend";
+            let what = "can be `audit` only for dynamodb, files, firestore and postgresql; Teleport keeps no audit events in this backend";
             return Err(keys.wrong("layout", what));
         }
         return (backend.read)(keys, side, dataset);

@@ -61,7 +61,7 @@ pub(crate) async fn copy(
         pins::forget(&route.local);
     }
     if route.is_cluster() {
-        pins::note(&route.local, &*route.whole_sink, &*route.codecs[1]).await;
+        pins::note(&route.local, &*route.whole_sink, &*route.codecs()?[1]).await;
     }
     if copied.kept > 0 {
         tracing::warn!(

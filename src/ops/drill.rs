@@ -175,7 +175,7 @@ impl Scratch {
     /// Starts an auth server on the scratch copy, and compares the copy's contents before and after the start.
     async fn rehearse(&self, config: &Config, program: Program<'_>, rehearsal: &mut Rehearsal) -> Result<()> {
         let route = Route::open(config, &config.pipelines[0])?;
-        let (store, [_, bodies]) = (&route.whole_sink, route.codecs.clone());
+        let (store, [_, bodies]) = (&route.whole_sink, route.codecs()?.clone());
         // Compare with the scratch copy, not the destination: `run` may change the destination at any time.
         let copy = cluster::read(&**store, &*bodies).await?;
         let guard = route.guard().ok_or_else(|| Error::bug("cannot read heartbeats without a guard"))?;

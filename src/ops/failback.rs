@@ -192,7 +192,7 @@ async fn is_as_promoted(config: &Config, route: &Route) -> Result<bool> {
     let (true, Some(store), Some(side)) = (live.is_cluster(), &live.whole_source, &live.source_as_sink) else {
         return Ok(false);
     };
-    let (contents, promotion) = tokio::try_join!(read_authorities(&**store, &*live.codecs[0]), side.promotion())?;
+    let (contents, promotion) = tokio::try_join!(read_authorities(&**store, &*live.codecs()?[0]), side.promotion())?;
     let promoted = promotion.and_then(|promotion| promotion.cluster);
     Ok(contents.refusals().is_empty() && contents.id.is_some_and(|id| Some(id.to_string()) == promoted))
 }

@@ -2,10 +2,8 @@
 //! in the destination, so `resume` works from any machine.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use driftless_core::control::ControlRecord;
-use driftless_core::convert::Bodies;
 use driftless_core::error::Result;
 use driftless_core::model::{Acceptance, Batch, Damage, Hold, Op, Row, commit_time};
 use driftless_core::store::Store;
@@ -63,12 +61,12 @@ pub(crate) fn refuse_held(status: &Status) -> Result<()> {
 /// Finds out what waits behind `hold`. If the source may be asked and answers, it shows what the changes leave;
 /// otherwise the journal does.
 pub(crate) async fn review(config: &Config, route: &Route, hold: Hold, asks_source: bool) -> Result<Held> {
-    let replica = vitals(route, &*route.whole_sink, &*route.codecs[1]).await?;
+    let replica = vitals(route, &*route.whole_sink, 1).await?;
     let loss = if let Damage::Source(loss) = &hold.damage { Some(loss.clone()) } else { None };
     let mut held = Held { hold, writes: BTreeMap::new(), deletes: BTreeMap::new(), loss };
     if let (Ok(log), None) = (Log::of(config, &route.pipeline), held.hold.gap_in) {
         let from = route.sink.sink.inspect(&route.id).await?.map(|record| record.frontier().tail()).unwrap_or_default();
-        let (start, codec) = (from.clone(), route.is_cluster().then(|| Arc::clone(&route.codecs[0])));
+        let (start, codec) = (from.clone(), route.codecs.clone().map(|[of_source, _]| of_source));
         let count = move |(held, vitals): &mut (Held, Vitals), batch: &Batch| {
             for row in batch.rows_after(from.get(&batch.partition)).filter(|row| !row.table.is_pseudo()) {
                 held.count(row, codec.is_some());
@@ -97,16 +95,17 @@ async fn source_loss(config: &Config, route: &Route, replica: &Vitals) -> Result
     match harm(config, route).await? {
         None | Some((Source::RolledBack, _)) => {
             let store = route.whole_source.as_ref().unwrap_or(&route.source.store);
-            Ok(vitals(route, &**store, &*route.codecs[0]).await?.loss_since(replica))
+            Ok(vitals(route, &**store, 0).await?.loss_since(replica))
         }
         Some((state, detail)) => Ok(Some(state.describe(detail.as_deref()))),
     }
 }
 
-/// Reads a side's vital items. A filter may give the replica others than the source has, and then there are none.
-async fn vitals(route: &Route, store: &dyn Store, bodies: &dyn Bodies) -> Result<Vitals> {
+/// Reads the vital items of the source (0) or the replica (1). A filter may give the replica others than the source
+/// has, and then there are none.
+async fn vitals(route: &Route, store: &dyn Store, side: usize) -> Result<Vitals> {
     let is_copied = route.is_cluster() && route.pipeline.rules.profile.is_none();
-    if is_copied { cluster::read_vitals(store, bodies).await } else { Ok(Vitals::default()) }
+    if is_copied { cluster::read_vitals(store, &*route.codecs()?[side]).await } else { Ok(Vitals::default()) }
 }
 
 impl Held {

@@ -47,8 +47,8 @@ pub(crate) struct Route {
     pub whole_sink: Arc<dyn Store>,
     /// Whether the user lets driftless write over a live cluster.
     pub overwrites: bool,
-    /// Decode the items of the source and of the destination.
-    pub codecs: [Arc<dyn Codec>; 2],
+    /// Decode the items of the source and of the destination. Set only if they hold a cluster's state.
+    pub codecs: Option<[Arc<dyn Codec>; 2]>,
     /// Converts between the two backends.
     pub converter: Arc<dyn Converter>,
     /// What the pipeline covers, and its number of lanes.
@@ -154,9 +154,8 @@ impl Route {
             Layout::Raw if dst.is_topic() => (src, src),
             _ => (src, dst),
         };
-        let codecs = [codec(src)?, codec(dst)?];
-        if layout == Layout::Cluster {
-            let [of_source, of_sink] = codecs.clone();
+        let codecs = if layout == Layout::Cluster { Some([codec(src)?, codec(dst)?]) } else { None };
+        if let Some([of_source, of_sink]) = codecs.clone() {
             let filters = filter::transforms(&pipeline.name, &pipeline.rules, of_source, of_sink);
             let [of_source, of_sink] = filters.map_err(|error| named(error, config, pipeline))?;
             source.transform(&of_source);
@@ -201,12 +200,19 @@ impl Route {
         self.pipeline.dst.layout() == Layout::Cluster
     }
 
+    /// Returns the codecs of both sides, or fails if they hold no cluster's state.
+    pub(crate) fn codecs(&self) -> Result<&[Arc<dyn Codec>; 2]> {
+        self.codecs
+            .as_ref()
+            .ok_or_else(|| Error::config(format!("cannot use {}: it copies no cluster's state", self.id)))
+    }
+
     /// Returns what becomes of rows that only the destination has.
     pub(crate) fn mode(&self) -> Mode {
         if self.pipeline.is_audit() { Mode::Append } else { Mode::Mirror }
     }
 
-    /// Calls `announce` with the session id of each `session.upload` event in the tail, before the engine gets the
+    /// Calls `announce` with the session id of each announcing event in the tail, before the engine gets the
     /// event. After a restart, it may announce an event again. Does nothing unless the pipeline copies audit events.
     pub(crate) fn announce_to(&mut self, announce: Arc<dyn Fn(&str) + Send + Sync>) {
         if let Some(edge) = &self.audit {
@@ -222,20 +228,19 @@ impl Route {
             return None;
         }
         // Auth servers may use a test cluster while it is refreshed.
-        let has_heartbeats = self.is_cluster() && self.pipeline.rules.profile != Some(Profile::TestCluster);
+        let codecs = self.codecs.as_ref().filter(|_| self.pipeline.rules.profile != Some(Profile::TestCluster));
         let items =
-            |store, codec| has_heartbeats.then(|| ClusterStore { store: Arc::clone(store), codec: Arc::clone(codec) });
-        let [source_codec, sink_codec] = &self.codecs;
+            |store, side: usize| Some(ClusterStore { store: Arc::clone(store), codec: Arc::clone(&codecs?[side]) });
         let watched = Watched {
             pipeline: self.id.clone(),
             sink: self.sink.clone(),
             source: self.source_as_sink.clone(),
-            sink_items: items(&self.whole_sink, sink_codec),
-            source_items: self.whole_source.as_ref().and_then(|store| items(store, source_codec)),
+            sink_items: items(&self.whole_sink, 1),
+            source_items: self.whole_source.as_ref().and_then(|store| items(store, 0)),
             slice: self.pipeline.src.slice(),
             source_timeout: self.timing.limits.answer,
         };
-        Some(ClusterGuard::new(watched, Arc::clone(source_codec)))
+        Some(ClusterGuard::new(watched, codecs.map(|[of_source, _]| Arc::clone(of_source))))
     }
 
     /// Returns a text that names both sides by backend and place, in one line each.

@@ -170,11 +170,11 @@ impl Pipelines {
         if queues.is_empty() {
             return;
         }
-        let announce = Arc::new(move |session: &str| queues.iter().for_each(|queue| queue.announce(session)));
-        match &mut self.jobs[index].sides {
-            Sides::Rows(route) => route.announce_to(announce),
-            Sides::Objects(route, _) => route.announce = announce,
-            Sides::Backup(..) => {}
+        let announce = Arc::new(move |session: &str| {
+            queues.iter().for_each(|queue| queue.announce(session, std::time::Instant::now()))
+        });
+        if let Sides::Rows(route) = &mut self.jobs[index].sides {
+            route.announce_to(announce);
         }
     }
 

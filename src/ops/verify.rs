@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model;
-use driftless_core::model::time;
+use driftless_core::model::{Unseen, time};
+use driftless_core::pages::any_row;
 use driftless_core::source::{Evidence, Feed};
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::admit::{Fact, admit};
@@ -68,6 +69,14 @@ pub(crate) async fn verify(config: &Config, pipeline: &Pipeline, repair: bool, s
     let verdict = verify::verify(&sides, show).await?;
     let mut unseen = verdict.refused.clone();
     unseen.extend(route.unseen(true).await?);
+    if pipeline.is_audit()
+        && verdict.compared == 0
+        && !any_row(&*route.source.store, |_| Ok(true)).await?
+        && any_row(&*route.whole_sink, |_| Ok(true)).await?
+    {
+        let emptied = Unseen::new("the source is empty, but the replica holds events; check `src`", "");
+        unseen.push(Unseen { is_requested: true, ..emptied });
+    }
     let rows: u64 = unseen.iter().map(|unseen| unseen.rows).sum();
     let count = verdict.differences() + rows;
     let verified = Verified {

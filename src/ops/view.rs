@@ -9,7 +9,7 @@ use driftless_core::source::{Feed, Way};
 use driftless_core::telemetry::waits;
 use driftless_engine::plan;
 use driftless_engine::reason::Reason;
-use driftless_engine::status::{BackupStatus, Phase, Status};
+use driftless_engine::status::{BackupStatus, ObjectStatus, Phase, Status};
 use serde::{Deserialize, Serialize};
 
 use crate::ops::reasons::Reasons;
@@ -126,7 +126,11 @@ pub struct View {
     /// Number of gaps since the process started.
     pub gaps: u64,
     /// Number of changes left out since the process started, because the destination cannot hold their items.
+    /// For objects, the number that the last listing has left out.
     pub left_out: u64,
+    /// Set if the pipeline copies objects.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub objects: Option<ObjectStatus>,
     /// Why no auth server may start on the replica, if the process of this machine has found a reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unfit: Option<String>,
@@ -233,6 +237,7 @@ impl From<&Status> for View {
             changes: status.changes,
             gaps: status.gaps,
             left_out: status.left_out,
+            objects: status.objects.clone(),
             backup: status.backup.clone(),
             unfit: None,
             partitions: Vec::new(),
@@ -282,7 +287,7 @@ pub(crate) fn unready(status: &Status, budget: std::time::Duration) -> Option<St
                 _ if !status.stall.is_zero() || status.difference.is_some() => {
                     return Some(reasons(status).to_string());
                 }
-                _ if !status.was_consistent() => {
+                _ if !status.is_consistent_as_last_seen() => {
                     return Some(because("not consistent yet", &reasons(status)));
                 }
                 None => return Some("the source's newest position is not known yet".to_owned()),

@@ -91,12 +91,12 @@ enum Suspicion {
 
 /// Reads the replica's authorities. Asks the source only if they are not the `known` ones.
 async fn look(route: &Route, known: &mut Option<Vitals>) -> Result<Suspicion> {
-    let replica = status::in_time(route, read_vitals(&*route.sink.store, &*route.codecs[1])).await?;
+    let replica = status::in_time(route, read_vitals(&*route.sink.store, &*route.codecs()?[1])).await?;
     // A partition of a topic sees only its own share of the authorities.
     let may_differ = known.as_ref() != Some(&replica) || route.source.topic.is_some();
     if route.pipeline.is_standby()
         && may_differ
-        && let Ok(cluster) = status::in_time(route, read_authorities(&*route.whole_sink, &*route.codecs[1])).await
+        && let Ok(cluster) = status::in_time(route, read_authorities(&*route.whole_sink, &*route.codecs()?[1])).await
     {
         route.local.write(pins::CURRENT, &serde_json::json!(cluster).to_string());
     }
@@ -104,7 +104,7 @@ async fn look(route: &Route, known: &mut Option<Vitals>) -> Result<Suspicion> {
     if before.as_ref() == Some(&replica) {
         return Ok(Suspicion::None);
     }
-    Ok(match (status::in_time(route, read_vitals(&*route.source.store, &*route.codecs[0])).await, before) {
+    Ok(match (status::in_time(route, read_vitals(&*route.source.store, &*route.codecs()?[0])).await, before) {
         (Ok(source), _) if source == replica => Suspicion::None,
         (Err(_), None) => Suspicion::None,
         (_, Some(before)) if replica.loss_since(&before).is_some() => Suspicion::ClusterLost,

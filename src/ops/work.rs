@@ -78,7 +78,7 @@ pub(super) fn observer(route: &Route, config: &Config) -> Pipeline {
 /// Returns the writer of `replaced.jsonl`, which saves the items that the first copy overwrites or removes. Only a
 /// pipeline with the Teleport layout saves them. For other pipelines, returns `None`.
 fn replaced(route: &Route) -> Option<Arc<dyn Keep>> {
-    route.is_cluster().then(|| Arc::new(Replaced::new(&route.local, route.codecs.clone())) as _)
+    Some(Arc::new(Replaced::new(&route.local, route.codecs.clone()?)))
 }
 
 /// Makes this process the owner of a pipeline. If another process of this machine is the owner, says so in `status` and

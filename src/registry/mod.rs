@@ -23,6 +23,8 @@ const ALL: &[Registration] = &[
     driftless_dynamodb::REGISTRATION,
     #[cfg(feature = "firestore")]
     driftless_firestore::REGISTRATION,
+    #[cfg(feature = "files")]
+    driftless_files::REGISTRATION,
     #[cfg(feature = "kafka")]
     driftless_kafka::REGISTRATION,
 ];
@@ -62,6 +64,7 @@ pub(crate) const HAS_ALL_BACKENDS: bool = cfg!(all(
     feature = "etcd",
     feature = "dynamodb",
     feature = "firestore",
+    feature = "files",
     feature = "kafka"
 ));
 

@@ -1,4 +1,4 @@
-//! `layout: audit`: Teleport's audit events between DynamoDB and PostgreSQL, as boto3 and `psql` see them.
+//! `layout: audit`: Teleport's audit events between DynamoDB, PostgreSQL and files, as boto3 and `psql` see them.
 
 use std::sync::{Arc, Mutex};
 
@@ -6,7 +6,7 @@ use driftless::config::{self, Config};
 use driftless_core::pool::Pool;
 use driftless_core::yaml::Process;
 use driftless_teleport::audit::source::EventTransform;
-use driftless_testkit::audit::Kind::{Dynamodb, Postgresql};
+use driftless_testkit::audit::Kind::{Dynamodb, Files, Postgresql};
 use driftless_testkit::audit::{APP, Kind, Log, NIL, event, events, item};
 use driftless_testkit::program::Site;
 use driftless_testkit::teleport::PG_SCHEMA;
@@ -38,6 +38,79 @@ fn postgresql_to_dynamodb_and_back_has_each_event_once() {
 #[ignore = "make test-long"]
 fn postgresql_to_postgresql_and_back_keeps_the_last_events_of_the_old_store() {
     there_and_back(Postgresql, Postgresql);
+}
+
+#[test]
+fn files_to_dynamodb_and_back_has_each_event_once() {
+    there_and_back(Files, Dynamodb);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn all_other_routes_of_files_have_each_event_once() {
+    for (from, to) in [(Files, Postgresql), (Files, Files), (Dynamodb, Files), (Postgresql, Files)] {
+        there_and_back(from, to);
+    }
+}
+
+#[test]
+fn log_files_lose_no_event_whatever_happens_to_them() {
+    let (source, sink) = (Log::create(Files), Log::absent(Postgresql));
+    let append = |server, days_ago, n| source.append(server, days_ago, &format!("{}\n", event(n)));
+    // A line may come again, in another commit.
+    let oldest = append("a", 9, 0);
+    source.append("a", 9, &format!("{}\n", event(0)).repeat(3_000));
+    source.append("a", 8, &format!("no event\n\n\0\0{}\n{}", event(0), event(1)));
+    let half = event(2).to_string();
+    source.append("a", 7, &half[..9]);
+    let site = Site::new("audit-files", &(source.pipeline(&sink) + "memory: 16MiB"));
+    let expect = |count, gaps: u64| {
+        site.until("the gap is noticed", PATIENCE, |status| status["gaps"] == gaps);
+        assert_eq!(site.until_caught_up(PATIENCE)["gaps"], gaps, "{}", site.log());
+        sink.assert_holds(&events(0..count));
+    };
+    let running = site.start("run", &[]);
+    site.wait("the replica is consistent", PATIENCE, || site.log().contains("consistent"));
+    expect(2, 0);
+    source.append("a", 7, &format!("{}\n", &half[9..]));
+    // A new day, a new server, a wrong clock, and logrotate.
+    let newest = [("a", 6, 3), ("b", 6, 4), ("a", -400, 5), ("a", 5, 6)].map(|(server, day, n)| append(server, day, n));
+    std::fs::rename(&oldest, oldest.with_extension("log.gz")).unwrap();
+    expect(7, 0);
+    running.kill();
+    append("a", 6, 7);
+    let _running = site.start("run", &[]);
+    expect(8, 1);
+    std::fs::write(&newest[3], format!("{}\n{}\n", event(8), event(9))).unwrap();
+    expect(10, 2);
+    let verified = site.done("verify", &[]);
+    assert!(verified["left_out"] == 1 && verified["unseen"].to_string().contains(".log.gz"), "{verified}");
+}
+
+#[test]
+fn a_crash_in_a_commit_to_files_repeats_no_event() {
+    let (source, sink) = (Log::create(Files), Log::absent(Files));
+    source.emit(&events(0..40));
+    let site = Site::new("audit-torn", &source.pipeline(&sink));
+    site.start_until("log-appended", 1).kill();
+    let file = std::fs::read_dir(sink.folder().join("driftless")).unwrap().next().unwrap().unwrap().path();
+    let text = std::fs::read(&file).unwrap();
+    std::fs::write(&file, &text[..text.len() - 1]).unwrap();
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    assert!(sink.dump() == source.dump());
+    // An empty folder is what remains of a file system that is no longer mounted.
+    std::fs::remove_dir_all(source.folder().join("server")).unwrap();
+    site.wait("the log says why", PATIENCE, || site.log().contains("it has become empty"));
+    assert_eq!(site.run("verify", &[]).code, Some(4));
+    source.emit(&events(40..41));
+    site.wait("the pipeline goes on", PATIENCE, || sink.dump().len() == 41);
+    site.until_caught_up(PATIENCE);
+    std::fs::rename(sink.folder(), sink.folder().with_extension("away")).unwrap();
+    site.wait("the log says why", PATIENCE, || {
+        ["mount it again", "its record is gone"].iter().any(|why| site.log().contains(why))
+    });
+    assert!(!sink.folder().exists());
 }
 
 fn there_and_back(from: Kind, to: Kind) {
@@ -106,7 +179,7 @@ fn events_that_dynamodb_cannot_hold_are_counted_and_a_gap_loses_none() {
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     sink.assert_holds(&events(0..40));
-    sink.assert_retention(30);
+    sink.assert_retention(Some(30));
     let verified = site.done("verify", &[]);
     assert_eq!((&verified["equal"], &verified["left_out"]), (&json!(true), &json!(8)));
     assert!(running.stop(PATIENCE).success());
@@ -174,7 +247,7 @@ fn uploads_in_the_tail_are_announced_before_their_batch() {
             }
         });
         let announced = announced.lock().unwrap();
-        assert!(announced.len() == 2 && announced.contains(&event(8)["sid"]) && announced.contains(&APP.0.into()));
+        assert!(announced.len() == 3 && announced.contains(&event(8)["sid"]) && announced.contains(&APP.0.into()));
     }
 }
 
@@ -185,7 +258,7 @@ fn wrong_audit_configurations_say_what_to_change() {
         (
             "type: sqlite, path: /a, layout: audit".to_owned(),
             "",
-            "can be `audit` only for dynamodb, firestore and postgresql",
+            "can be `audit` only for dynamodb, files, firestore and postgresql",
         ),
         (format!("{pg}, layout: raw, tables: [a.b]"), "", "`layout` must be the same in `src` and `dst`"),
         (format!("{pg}, layout: audit, tables: [a.b]"), "", "`layout: audit` has fixed tables"),

@@ -259,7 +259,7 @@ fn endpoints_are_checked_key_by_key() {
         ("scr: {type: etcd}\n".into(), "line 1: unknown key `scr`; did you mean `src`?"),
         ("- 1\n".into(), "line 1: expected keys such as `src:` and `dst:`, found a list"),
         ("src: planted-3\n".into(), "line 1: `src` must be a map of keys, found text"),
-        ("src: {}\n".into(), "line 1: `type` is missing in `src`; it must be sqlite, postgresql, etcd, dynamodb, firestore or kafka"),
+        ("src: {}\n".into(), "line 1: `type` is missing in `src`; it must be sqlite, postgresql, etcd, dynamodb, firestore, files or kafka"),
         ("src:\n  type: mysql\n".into(), "line 2: `type` in `src` is not a type of backend that driftless knows"),
         ("src: {type: sqlite}\n".into(), "line 1: `path` is missing in `src`; it must be the directory that holds sqlite.db"),
         ("src: {type: sqlite, path: ''}\n".into(), "line 1: `path` in `src` is empty; it must be the directory that holds sqlite.db"),

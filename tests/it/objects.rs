@@ -1,4 +1,4 @@
-//! Recordings, Athena's files and audit log files, between folders and a real S3 server.
+//! Recordings and Athena's files, between folders and a real S3 server.
 
 use std::fs;
 use std::io::Write as _;
@@ -6,9 +6,9 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use driftless_objects::store::Upload;
-use driftless_testkit::program::Site;
-use driftless_testkit::s3::{S3, assert_same, contents, pipeline, session, site};
+use driftless_objects::store::{Attributes, Upload};
+use driftless_testkit::audit::{Kind, Log, event};
+use driftless_testkit::s3::{S3, assert_same, contents, odd_bucket, pipeline, session, site};
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
@@ -22,10 +22,6 @@ fn write(path: &Path, bytes: &[u8]) {
     let mut file = fs::File::create(path).unwrap();
     file.write_all(bytes).unwrap();
     file.set_modified(SystemTime::now() - Duration::from_secs(60)).unwrap();
-}
-
-fn append(path: &Path, text: &str) {
-    fs::OpenOptions::new().append(true).open(path).unwrap().write_all(text.as_bytes()).unwrap();
 }
 
 fn text(path: &Path) -> String {
@@ -45,8 +41,8 @@ fn recordings_go_from_a_folder_through_s3_into_a_folder() {
     symlink("/etc/passwd", first.join("link.tar")).unwrap();
     let there = site("there", &pipeline("recordings", &uri(&first), &s3.uri("copy/records")), &[]);
     let said = there.run("check", &["-v"]).stdout;
-    assert!(said.contains("the source has 5 objects; the replica lacks 4 of them, with 17.1 MiB"), "{said}");
-    assert!(said.contains("`run` creates the bucket") && said.contains("unusable names: link.tar"), "{said}");
+    assert!(said.contains("the source has 6 objects; the replica lacks 4 of them, with 17.1 MiB"), "{said}");
+    assert!(said.contains("`run` creates the bucket") && said.contains("special files: link.tar"), "{said}");
     assert_eq!(there.run("verify", &[]).code, Some(4));
     assert_eq!(there.done("clone", &[])["written"], 4);
     assert_eq!(there.done("clone", &[])["written"], 0);
@@ -129,10 +125,12 @@ async fn stores_refuse_to_replace_an_object() {
     for settings in [&config.object_pipelines[0].src, &config.object_pipelines[0].dst] {
         let store = driftless_objects::open(settings).unwrap();
         store.make().await.unwrap();
-        let upload = Upload { name: "a.tar".into(), id: store.begin("a.tar").await.unwrap() };
+        let none = &Attributes::default();
+        let upload =
+            Upload { name: "a.tar".into(), id: store.begin("a.tar", none).await.unwrap(), attributes: none.clone() };
         let part = store.put_part(&upload, 0, 0, "second".into()).await.unwrap();
-        assert!(store.create("a.tar", "first".into()).await.unwrap());
-        assert!(!store.create("a.tar", "second".into()).await.unwrap());
+        assert!(store.create("a.tar", "first".into(), none).await.unwrap());
+        assert!(!store.create("a.tar", "second".into(), none).await.unwrap());
         assert!(!store.complete(&upload, vec![part]).await.unwrap());
     }
     assert_eq!([s3.text("copy", "a.tar"), text(&dir.path().join("a.tar"))], ["first"; 2]);
@@ -214,58 +212,160 @@ fn check_names_what_run_refuses() {
     }
 }
 
-/// Returns a site that copies the folder `log` of a `data_dir`, with the recordings in it.
-fn log_site(from: &Path, to: &Path) -> Site {
-    let indented = |yaml: String| yaml.trim_end().replace('\n', "\n  ");
-    let audit = indented(pipeline("audit_log", &uri(from), &uri(to)));
-    let recordings = indented(pipeline("recordings", &uri(&from.join("records")), &uri(&to.join("records"))));
-    fs::create_dir_all(from.join("records")).unwrap();
-    Site::new(
-        "log",
-        &format!("pipelines:\n- name: audit\n  {audit}\n- name: recordings\n  {recordings}\n  announced_by: audit"),
-    )
+#[test]
+fn a_recording_with_only_an_end_event_arrives_without_a_listing() {
+    let (log, copy, dir) = (Log::create(Kind::Postgresql), Log::create(Kind::Dynamodb), tempfile::tempdir().unwrap());
+    let (from, to) = (dir.path().join("from"), dir.path().join("to"));
+    write(&from.join("old.tar"), b"old");
+    let (audit, recordings) = (log.pipeline(&copy), pipeline("recordings", &uri(&from), &uri(&to)));
+    let announced_by = audit.lines().next().unwrap().replace("name", "announced_by");
+    let both = [audit, format!("{recordings}{announced_by}\nlist_every: 24h")].map(|yaml| yaml.replace('\n', "\n  "));
+    let site = site("ended", &format!("pipelines:\n- {}", both.join("\n- ")), &[]);
+    let running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    let kinds = ["session.end", "windows.desktop.session.end", "db.session.end", "mcp.session.end"];
+    for (n, kind) in (0..).zip(kinds) {
+        log.emit(&[json!({"event": kind, "sid": session(n), "time": event(n)["time"]})]);
+    }
+    site.wait("the status counts them", PATIENCE, || {
+        site.done("status", &[])["pipelines"][1]["objects"]["awaited"] == 4
+    });
+    let names = [0, 1, 2, 3].map(|n| format!("{}.tar", session(n)));
+    names.iter().for_each(|name| write(&from.join(name), b"encrypted"));
+    site.wait("they arrive", PATIENCE, || names.iter().all(|name| text(&to.join(name)) == "encrypted"));
+    assert!(running.stop(PATIENCE).success());
+    site.run("drop-slot", &[]);
+}
+
+#[test]
+fn summaries_follow_teleports_rule_through_s3_and_folders() {
+    let (s3, dir) = (S3::start(), tempfile::tempdir().unwrap());
+    let [first, last] = ["first", "last"].map(|name| dir.path().join(name));
+    let route = |from: &str, to: &str| site("summaries", &pipeline("recordings", from, to), &[]);
+    let sites = [route(&uri(&first), &s3.uri("middle")), route(&s3.uri("middle"), &uri(&last))];
+    let (name, pending) = ("a.summary.json", "pending/a.summary.json");
+    let metadata = || s3.call("head_object", &json!({"Bucket": "middle", "Key": name}))["Metadata"].to_string();
+    for (path, bytes) in [(pending, "waits"), (pending, "works"), (name, "final")] {
+        write(&first.join(path), bytes.as_bytes());
+        for site in &sites {
+            assert_eq!(site.run("verify", &[]).code, Some(4), "{bytes}");
+            assert_eq!(site.done("clone", &[])["written"], 1);
+            assert_eq!(site.done("verify", &["--contents"])["unseen"], json!([]));
+        }
+        assert_eq!([s3.text("middle", name), text(&last.join(path))], [bytes; 2]);
+        assert_eq!([metadata().contains("overwritable"), last.join(pending).exists()], [path == pending; 2]);
+    }
+    // The old region comes back with its pending summary.
+    fs::remove_file(first.join(name)).unwrap();
+    let direct = route(&uri(&first), &uri(&last));
+    for (bytes, left_out) in [("one", 0), ("other", 1)] {
+        fs::write(first.join("a.thumbnail"), bytes).unwrap();
+        assert_eq!(
+            [&direct, &sites[0]].map(|site| site.done("clone", &[])["skipped_unstorable"].clone()),
+            [0, left_out]
+        );
+        assert_eq!([text(&last.join("a.thumbnail")), s3.text("middle", "a.thumbnail")], [bytes, "one"]);
+    }
+    write(&first.join(name), b"older");
+    direct.done("clone", &[]);
+    fs::write(first.join(name), "").unwrap();
+    sites[0].done("clone", &[]);
+    assert_eq!([s3.text("middle", name), text(&last.join(name))], ["final"; 2]);
+}
+
+#[test]
+fn an_abandoned_upload_hides_no_recording() {
+    let dir = tempfile::tempdir().unwrap();
+    let (from, to) = (dir.path().join("from"), dir.path().join("to"));
+    for (name, part) in
+        [("empty", None), ("equal", Some("whole")), ("other", Some("another try")), ("half", Some("whole?"))]
+    {
+        let (recording, upload) = (from.join(format!("{name}.tar")), from.join("multi/7").join(name));
+        write(&recording, b"whole");
+        fs::File::open(recording).unwrap().set_modified(SystemTime::now() - Duration::from_secs(72_000)).unwrap();
+        fs::create_dir_all(&upload).unwrap();
+        part.iter().for_each(|part| write(&upload.join("1.part"), part.as_bytes()));
+    }
+    let site = site("abandoned", &pipeline("recordings", &uri(&from), &uri(&to)), &[]);
+    assert_eq!(site.done("clone", &[])["written"], 3);
+    assert_eq!(["empty.tar", "equal.tar", "other.tar"].map(|name| text(&to.join(name))), ["whole"; 3]);
+    for (command, options) in [("status", &[][..]), ("verify", &[]), ("promote", &["--source-lost"])] {
+        let said = site.done(command, options).to_string();
+        assert!(said.contains(r#""left_out":1"#) && said.contains("`multi`: half.tar"), "{said}");
+    }
+}
+
+#[test]
+fn no_object_keeps_another_from_being_copied() {
+    let odd = ["/a", "a//b", "dir/", "x/../y", "z", "z/z", "zz & %41"].map(|key| json!([key, "STANDARD", 200]));
+    let many = [("STANDARD", 403), ("STANDARD", 404), ("GLACIER", 403)].into_iter().cycle().take(330).enumerate();
+    let many = many.map(|(n, (class, status))| json!([format!("{class}{status}-{n}"), class, status]));
+    for source in odd_bucket(&many.chain(odd).collect()) {
+        let dir = tempfile::tempdir().unwrap();
+        let site = site("odd", &pipeline("raw", &source, &uri(dir.path())), &[]);
+        assert_ne!(site.run("clone", &[]).code, Some(0));
+        assert_eq!(text(&dir.path().join("zz & %41")), "zz & %41", "{}", site.log());
+        let said = site.status().to_string();
+        for why in [
+            "110 objects are left out, because they are archived",
+            "110 objects are left out, because driftless may not read them",
+            "110 objects have failed",
+            "4 objects are left out, because their names",
+            "1 objects are left out, because the destination cannot have a file and a folder",
+        ] {
+            assert!(said.contains(why), "{why}: {said}");
+        }
+    }
+}
+
+#[test]
+fn a_restored_object_is_copied_and_a_store_without_conditions_is_refused() {
+    let ([odd, _], dir) = (odd_bucket(&json!([["a.tar", "GLACIER", 200]])), tempfile::tempdir().unwrap());
+    site("restored", &pipeline("recordings", &odd, &uri(dir.path())), &[]).done("clone", &[]);
+    let checked = site("unconditional", &pipeline("recordings", &uri(dir.path()), &odd), &[]).run("check", &[]);
+    assert_eq!((&*text(&dir.path().join("a.tar")), checked.code), ("a.tar", Some(1)));
+    assert!(checked.stdout.contains("conditional PUT"), "{}", checked.stdout);
+}
+
+const ATTRIBUTED: [(&str, usize); 3] = [("empty.tar", 0), ("small.tar", 9), ("large.tar", 9 << 20)];
+
+fn attributes() -> Value {
+    json!({"ContentType": "a/b", "ContentEncoding": "gzip", "CacheControl": "private", "Metadata": {"owner": "a b"}})
+}
+
+pub fn put_with_attributes(s3: &S3, bucket: &str) {
+    for (key, size) in ATTRIBUTED {
+        let mut put = attributes();
+        (put["Bucket"], put["Key"], put["Body"]) = (bucket.into(), key.into(), "x".repeat(size).into());
+        put["Tagging"] = "legal%20hold=a%2Fb".into();
+        s3.call("put_object", &put);
+    }
+}
+
+pub fn assert_attributes(s3: &S3, bucket: &str) {
+    for (key, _) in ATTRIBUTED {
+        let [head, tags] =
+            ["head_object", "get_object_tagging"].map(|call| s3.call(call, &json!({"Bucket": bucket, "Key": key})));
+        assert!(attributes().as_object().unwrap().iter().all(|(name, value)| head[name] == *value), "{key}: {head}");
+        assert_eq!(tags["TagSet"], json!([{"Key": "legal hold", "Value": "a/b"}]), "{key}");
+    }
 }
 
 #[test]
 #[ignore = "make test-long"]
-fn log_files_are_followed_line_by_line_and_announce_recordings() {
-    let dir = tempfile::tempdir().unwrap();
-    let (from, to) = (dir.path().join("from"), dir.path().join("to"));
-    let [first, second] = ["server/2026-04-01.00:00:00.log", "server/2026-04-02.00:00:00.log"];
-    write(&from.join(first), b"{\"n\":1}\n{\"n\":");
-    symlink(from.join(first), from.join("events.log")).unwrap();
-    let site = log_site(&from, &to);
-    let running = site.start("run", &[]);
-    site.wait("whole lines arrive", PATIENCE, || text(&to.join("events.log")) == "{\"n\":1}\n");
-    running.kill();
-    append(&from.join(first), "2}\n");
-    let _running = site.start("run", &[]);
-    let listings = || site.done("status", &[])["pipelines"][1]["heads"].clone();
-    site.wait("the recordings are listed", PATIENCE, || listings() == 1);
-
-    let sid = session(1);
-    [&sid, &session(2)].iter().for_each(|sid| write(&from.join(format!("records/{sid}.tar")), b"recording"));
-    let event = json!({"event": "session.upload", "sid": sid}).to_string() + "\n";
-    fs::remove_file(from.join("events.log"))
-        .and_then(|()| symlink(from.join(second), from.join("events.log")))
-        .unwrap();
-    write(&from.join(second), event.as_bytes());
-    site.wait("the link follows the new day", PATIENCE, || text(&to.join("events.log")) == event);
-    site.wait("the recording arrives", PATIENCE, || text(&to.join(format!("records/{sid}.tar"))) == "recording");
-    assert_eq!(text(&to.join(first)), "{\"n\":1}\n{\"n\":2}\n");
-    assert!(!to.join(format!("records/{}.tar", session(2))).exists(), "only a listing finds what was not announced");
-    assert_eq!(site.done("verify", &["-p", "audit"])["equal"], true);
-
-    write(&from.join(first), b"{\"n\":7}\n{\"n\":8}\n{\"n\":9}\n");
-    site.wait("the log names the rewritten file", PATIENCE, || site.log().contains(&format!(".fork-N`: {first}")));
-    assert_eq!(text(&to.join(first)), "{\"n\":1}\n{\"n\":2}\n");
-    assert_eq!(text(&to.join(format!("{first}.fork-1"))), text(&from.join(first)));
-    assert_eq!(site.done("verify", &["-p", "audit"])["equal"], true);
-
-    // An empty folder is what remains of a file system that is no longer mounted.
-    for (side, why) in [(&from, "it is empty, but the replica holds objects"), (&to, "mount it again")] {
-        fs::rename(side, side.with_extension("away")).and_then(|()| fs::create_dir(side)).unwrap();
-        site.until(why, PATIENCE, |status| status["reason"].to_string().contains(why));
+fn metadata_and_tags_arrive_also_through_a_folder_and_gcs() {
+    let (s3, dir) = (S3::start(), tempfile::tempdir().unwrap());
+    ["first", "google"].iter().for_each(|bucket| s3.create(bucket));
+    put_with_attributes(&s3, "first");
+    let (mut gcs, port) = s3.as_gcs();
+    let stores =
+        [s3.uri("first"), uri(dir.path()), format!("gs://google?endpoint=http://127.0.0.1:{port}"), s3.uri("last")];
+    for pair in stores.windows(2) {
+        let site = site("attributes", &pipeline("recordings", &pair[0], &pair[1]), &[]);
+        site.done("clone", &[]);
+        site.done("check", &[]);
     }
-    assert_eq!(fs::read_dir(&to).unwrap().count(), 0);
+    assert_attributes(&s3, "last");
+    assert_eq!(s3.versions("last").len(), 3, "`check` writes nothing");
+    gcs.kill().and_then(|()| gcs.wait()).unwrap();
 }

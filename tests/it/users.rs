@@ -108,17 +108,23 @@ fn a_lack_of_threads_is_not_called_a_bug() {
 
 #[test]
 fn a_linked_subfolder_of_a_destination_is_not_written() {
-    let cases =
-        [("raw", "sub/a", "sub"), ("audit_log", "sub/2026-01-01.00:00:00.log", "sub"), ("raw", "a", UNFINISHED)];
+    let cases = [
+        ("raw", "sub/a", "sub"),
+        ("audit", "sub/2026-01-01.00:00:00.log", "2026-01-01.00:00:01.log"),
+        ("raw", "a", UNFINISHED),
+    ];
     for (layout, name, linked) in cases {
         let folder = tempfile::tempdir().unwrap();
         let [from, to, elsewhere] = ["from", "to", "elsewhere"].map(|name| folder.path().join(name));
         [&from.join("sub"), &to, &elsewhere].into_iter().for_each(|path| fs::create_dir_all(path).unwrap());
-        fs::write(from.join(name), "{}\n").unwrap();
+        fs::write(from.join(name), "{\"event\":\"a\",\"time\":\"2026-01-01T00:00:00Z\"}\n").unwrap();
         let old = std::time::SystemTime::UNIX_EPOCH;
         fs::File::create(elsewhere.join("precious")).unwrap().set_modified(old).unwrap();
         symlink(&elsewhere, to.join(linked)).unwrap();
-        let side = |path: &Path| format!("{{ type: objects, uri: 'file://{}', layout: {layout} }}", path.display());
+        let side = |path: &Path| match layout {
+            "audit" => format!("{{ type: files, path: {path:?}, layout: audit }}"),
+            _ => format!("{{ type: objects, uri: 'file://{}', layout: {layout} }}", path.display()),
+        };
         let done = Site::new("linked", &format!("src: {}\ndst: {}\n", side(&from), side(&to))).run("clone", &[]);
         assert_eq!(names(&elsewhere), ["precious"], "{layout} {linked}");
         assert!(

@@ -125,6 +125,7 @@ const SPAWNERS: &[(&str, &str)] = &[
     ("crates/core/src/tail.rs", "a source is read whether or not a batch is taken"),
     ("crates/dynamodb/src/stream/pages.rs", "pages arrive while another one is passed on"),
     ("crates/core/src/conditional/writer.rs", "several commits are in flight"),
+    ("crates/files/src/folder.rs", "reading and writing files blocks"),
     ("crates/firestore/src/series.rs", "a listener outlives the tails that read it"),
     ("crates/kafka/src/client.rs", "the calls of librdkafka block"),
     ("crates/etcd/src/sink/writer.rs", "repairs leases beside the commits"),

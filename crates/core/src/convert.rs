@@ -176,8 +176,8 @@ pub trait Events: Send + Sync {
     /// Fails if `table` does not look like a cluster's table of audit events.
     fn refuse_other(&self, table: &Table) -> Result<()>;
 
-    /// Returns whether the event in `row` has the type `kind`. Cheaper than [`Events::decode`].
-    fn has_kind(&self, row: Row<'_>, kind: &str) -> bool;
+    /// Returns whether the event in `row` has one of the types `kinds`. Cheaper than [`Events::decode`].
+    fn has_kind(&self, row: Row<'_>, kinds: &[&str]) -> bool;
 
     /// Returns the event in `row`, or `None` if the row is not a valid event.
     fn decode(&self, row: Row<'_>) -> Option<Event>;

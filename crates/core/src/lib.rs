@@ -18,6 +18,7 @@ pub mod conditional;
 pub mod control;
 pub mod convert;
 pub mod endpoint;
+pub mod entry;
 pub mod error;
 pub mod failpoint;
 pub mod guard;

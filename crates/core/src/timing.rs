@@ -74,6 +74,8 @@ pub struct Periods {
     pub first_verify: Duration,
     /// How often `run` ships new changes to a backup: 10 s. Each time costs an object.
     pub backup: Duration,
+    /// How often to list a small bucket, and to look for the recording of a session that has ended: 20 s.
+    pub listing: Duration,
 }
 
 /// How long a peer may take. After a limit, driftless gives up on the request or treats the peer as gone.
@@ -150,6 +152,7 @@ impl Default for Periods {
             quiet: seconds(3),
             first_verify: seconds(10),
             backup: seconds(10),
+            listing: seconds(20),
         }
     }
 }
@@ -212,7 +215,7 @@ impl Limits {
 
 impl Timing {
     /// Returns every period and limit with its name in [`VARIABLE`].
-    pub fn fields(&mut self) -> [(&'static str, &mut Duration); 37] {
+    pub fn fields(&mut self) -> [(&'static str, &mut Duration); 38] {
         let Self { periods, limits } = self;
         [
             ("idle_commit", &mut periods.idle_commit),
@@ -236,6 +239,7 @@ impl Timing {
             ("quiet", &mut periods.quiet),
             ("first_verify", &mut periods.first_verify),
             ("backup", &mut periods.backup),
+            ("listing", &mut periods.listing),
             ("takeover", &mut limits.takeover),
             ("owner_watch", &mut limits.owner_watch),
             ("status", &mut limits.status),

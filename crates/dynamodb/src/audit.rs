@@ -102,9 +102,13 @@ impl Events for AuditTable {
         )))
     }
 
-    fn has_kind(&self, row: Row<'_>, kind: &str) -> bool {
+    fn has_kind(&self, row: Row<'_>, kinds: &[&str]) -> bool {
         let mut found = false;
-        body::each(row.body, |name, value| found |= name == KIND && value == Simple::S(kind)).is_ok() && found
+        body::each(row.body, |name, value| {
+            found |= name == KIND && matches!(value, Simple::S(kind) if kinds.contains(&kind))
+        })
+        .is_ok()
+            && found
     }
 
     fn decode(&self, row: Row<'_>) -> Option<Event> {

@@ -82,9 +82,7 @@ impl LaneCommits for DynamoLane {
     type Positions = Positions;
 
     fn positions_after(&self, before: &Positions, commit: &Commit) -> Positions {
-        let (mut checkpoint, mut ahead) = (before.checkpoint.clone(), before.ahead.clone());
-        checkpoint.retain(|partition| !commit.forget.contains(partition));
-        checkpoint.merge(&commit.upto);
+        let (checkpoint, mut ahead) = (commit.checkpoint_after(&before.checkpoint), before.ahead.clone());
         ahead.extend(commit.forget.iter().chain(commit.upto.iter().map(|(partition, _)| partition)).cloned());
         let room = ACTIONS.saturating_sub(1 + commit.changes.len());
         let writes = ledger::writes(&checkpoint, &mut ahead, room);

@@ -113,6 +113,8 @@ pub struct Status {
     pub repaired: u64,
     /// Number of changes since the start that were left out because the sink cannot hold their items.
     pub left_out: u64,
+    /// Set if the pipeline copies objects.
+    pub objects: Option<ObjectStatus>,
     /// Why the pipeline is not ready, or what it waits for.
     pub reason: Option<Reason>,
     /// The sink's reason for refusing the last commit, in one sentence. Cleared when the sink accepts a commit.
@@ -126,6 +128,19 @@ pub struct Status {
     pub difference: Option<String>,
     /// Set by whoever backs up the pipeline's source.
     pub backup: Option<BackupStatus>,
+}
+
+/// What is known of a replica of objects.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct ObjectStatus {
+    /// The replica has every object that the source had at this time, except those that are left out.
+    pub listed: Option<jiff::Timestamp>,
+    /// Number of objects that the last listing could not copy.
+    pub left_out: u64,
+    /// One sentence for each reason, with the first names.
+    pub warnings: Vec<String>,
+    /// Number of sessions that have ended, and whose recordings the source does not have yet.
+    pub awaited: u64,
 }
 
 /// How current the backup of a pipeline is.
@@ -143,11 +158,11 @@ impl Status {
     /// Returns whether the sink certainly equals a state that the source had, with nothing missing. While the source
     /// does not answer, the sink may lack changes that were never received.
     pub fn is_known_consistent(&self) -> bool {
-        self.was_consistent() && self.silence.is_zero()
+        self.is_consistent_as_last_seen() && self.silence.is_zero()
     }
 
     /// Returns the same for the time at which the source last answered.
-    pub fn was_consistent(&self) -> bool {
+    pub fn is_consistent_as_last_seen(&self) -> bool {
         self.consistent && self.difference.is_none() && (self.is_compared || !self.is_unconfirmed())
     }
 

@@ -33,8 +33,8 @@ impl Events for EventDocuments {
         Ok(())
     }
 
-    fn has_kind(&self, row: Row<'_>, kind: &str) -> bool {
-        Fields::decode(row.body).is_ok_and(|stored| stored.text(KIND) == Some(kind))
+    fn has_kind(&self, row: Row<'_>, kinds: &[&str]) -> bool {
+        Fields::decode(row.body).is_ok_and(|stored| stored.text(KIND).is_some_and(|kind| kinds.contains(&kind)))
     }
 
     fn decode(&self, row: Row<'_>) -> Option<Event> {

@@ -119,10 +119,7 @@ impl LaneCommits for FirestoreLane {
     type Positions = Checkpoint;
 
     fn positions_after(&self, before: &Checkpoint, commit: &Commit) -> Checkpoint {
-        let mut checkpoint = before.clone();
-        checkpoint.retain(|partition| !commit.forget.contains(partition));
-        checkpoint.merge(&commit.upto);
-        checkpoint
+        commit.checkpoint_after(before)
     }
 
     async fn send(&self, commit: &Commit, checkpoint: &Checkpoint) -> Result<Answer> {

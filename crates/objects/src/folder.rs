@@ -1,29 +1,29 @@
 //! The objects in a folder, which may be on a network file system.
 //!
 //! A new file gets its final name only after all its bytes are on the disk. Other users cannot read it. Symbolic links
-//! below the folder are listed as unreadable, and never followed. The folder store of `object_store` does not fit here:
+//! below the folder are listed as special, and never followed. The folder store of `object_store` does not fit here:
 //! its listings are unsorted, and it cannot resume an upload.
 
-use std::collections::{BinaryHeap, HashSet};
+use std::collections::{BinaryHeap, HashMap};
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use driftless_core::entry::Entry;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::Finding;
 use driftless_core::source::Fut;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use rustix::fs::{Access, OFlags};
+use rustix::fs::{Access, OFlags, XattrFlags};
 use uuid::Uuid;
 
-use crate::entry::Entry;
-use crate::layout::{LINK, Layout, UNFINISHED};
-use crate::store::{Object, Objects, Upload};
+use crate::layout::{Layout, OVERWRITABLE, SUMMARY, UNFINISHED};
+use crate::store::{Attributes, CONFLICT, Object, Objects, Obstacle, Upload};
 
 /// LIMIT: file names in one page of a listing; only one page is in memory. driftless scans the folder once for each
 /// page.
@@ -31,11 +31,18 @@ const PAGE: usize = 20_000;
 /// LIMIT: age after which an unfinished file counts as abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(86_400);
 
+/// LIMIT: how long Teleport may pause while it assembles a recording.
+const ASSEMBLING: Duration = Duration::from_secs(600);
+/// The subfolder with pending summaries. One is listed under its final name, until that exists.
+const PENDING: &str = "pending/";
+/// The extended attribute that holds an object's [`Attributes`] as JSON, if the file system has room for them.
+const ATTRIBUTES: &str = "user.driftless.attributes";
+
 /// A folder with objects.
 #[derive(Clone, Debug)]
 pub struct Folder {
     /// The folder's path.
-    pub root: PathBuf,
+    root: PathBuf,
     layout: Layout,
     /// How long a file must be unchanged before it counts as finished.
     settle: Duration,
@@ -48,7 +55,7 @@ impl Folder {
     }
 
     /// Calls `work` with `name`, on a thread that may block. Errors begin with "cannot `verb` `path`".
-    pub(crate) fn blocking<T: Send + 'static>(
+    fn blocking<T: Send + 'static>(
         &self,
         verb: &str,
         name: &str,
@@ -65,29 +72,43 @@ impl Folder {
                     ErrorKind::StaleNetworkFileHandle => (Fault::PositionLost, ""),
                     _ => (Fault::Transient, ""),
                 };
-                Error::new(fault, format!("cannot {attempt}: {error}{advice}"))
+                let is_conflict = matches!(error.kind(), ErrorKind::NotADirectory | ErrorKind::IsADirectory);
+                let error = Error::new(fault, format!("cannot {attempt}: {error}{advice}"));
+                if is_conflict { error.with_code(CONFLICT) } else { error }
             })
         })
     }
 
-    /// Returns the first [`PAGE`] names that begin with `prefix` and come after `after`, in order.
+    /// Returns the first [`PAGE`] names that begin with `prefix` and come after `after`, in order. A subfolder that
+    /// cannot be listed is among them.
     fn names(&self, prefix: &str, after: &str) -> io::Result<Vec<String>> {
         let (mut names, mut folders) = (BinaryHeap::new(), vec![String::new()]);
+        let mut keep = |name: String| {
+            names.extend(Some(name).filter(|name| name.starts_with(prefix) && **name > *after));
+            if names.len() > PAGE {
+                names.pop();
+            }
+        };
+        let pending = entries(self.root.join(PENDING)).filter_map(|entry| entry.file_name().into_string().ok());
+        pending.filter(|name| self.layout.is_summary(name)).for_each(&mut keep);
         while let Some(folder) = folders.pop() {
-            for entry in fs::read_dir(self.root.join(&folder))? {
+            let entries = match fs::read_dir(self.root.join(&folder)) {
+                Err(error) if !folder.is_empty() && is_about_file(&error) => {
+                    keep(folder.trim_end_matches('/').to_owned());
+                    continue;
+                }
+                entries => entries?,
+            };
+            for entry in entries {
                 let entry = entry?;
                 let (name, kind) = (format!("{folder}{}", entry.file_name().to_string_lossy()), entry.file_type()?);
-                let is_folder = self.layout.has_folder(&name) && name != LINK;
-                let is_object =
-                    if kind.is_dir() { is_folder } else { self.layout.has(&name) || (kind.is_symlink() && is_folder) };
-                if kind.is_dir() && is_folder && entry.file_name().to_str().is_some() {
+                let is_folder = self.layout.has_folder(&name);
+                if kind.is_dir() {
                     let name = name + "/";
-                    folders.extend((name.starts_with(prefix) || prefix.starts_with(&name)).then_some(name));
-                } else if is_object && name.starts_with(prefix) && *name > *after {
-                    names.push(name);
-                    if names.len() > PAGE {
-                        names.pop();
-                    }
+                    folders
+                        .extend((is_folder && (name.starts_with(prefix) || prefix.starts_with(&name))).then_some(name));
+                } else if self.layout.has(&name) || (kind.is_symlink() && is_folder) {
+                    keep(name);
                 }
             }
         }
@@ -96,56 +117,125 @@ impl Folder {
 
     /// Returns one page of a listing. If more pages may follow, also returns the `after` for the next call.
     fn page(&self, prefix: &str, after: &str) -> io::Result<(Vec<Object>, Option<String>)> {
-        let names = self.names(prefix, after)?;
+        let mut names = self.names(prefix, after)?;
         let more = names.last().filter(|_| names.len() == PAGE).cloned();
-        let mut objects = Vec::with_capacity(names.len());
-        for name in names {
-            match self.root.join(&name).symlink_metadata() {
-                Ok(file) if file.is_file() => {
-                    objects.push(Object { name, size: file.len(), tag: tag(&file), ..Object::default() });
-                }
-                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-                // The file is gone. A name that was not UTF-8 is not found either, and counts as unreadable.
-                Err(_) if !name.contains(char::REPLACEMENT_CHARACTER) => {}
-                _ => objects.push(Object { name, is_unreadable: true, ..Object::default() }),
-            }
-        }
+        names.dedup_by(|one, other| one == other && self.layout.is_summary(one));
+        let mut objects: Vec<Object> =
+            names.into_iter().filter_map(|name| self.object(name).transpose()).collect::<io::Result<_>>()?;
         // Check the uploads last. If an upload ended after the listing, its file's tag has changed, so `read` fails.
-        let uploading = self.uploading();
-        objects.retain(|object| !uploading.contains(&object.name));
+        let mut uploads = HashMap::<_, Vec<_>>::new();
+        for session in entries(self.root.join("multi")).flat_map(|upload| entries(upload.path())) {
+            uploads.entry(format!("{}.tar", session.file_name().to_string_lossy())).or_default().push(session.path());
+        }
+        for object in objects.iter_mut().filter(|object| self.layout == Layout::Recordings && object.obstacle.is_none())
+        {
+            let is_unfinished =
+                uploads.get(&object.name).into_iter().flatten().any(|parts| self.lacks_parts(object, parts));
+            object.obstacle = is_unfinished.then_some(Obstacle::Unfinished);
+        }
         Ok((objects, more))
     }
 
-    /// Returns the names of the recordings that Teleport is still assembling from parts in `multi/<upload>/<session>/`.
-    fn uploading(&self) -> HashSet<String> {
-        let entries = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
-        let uploads = entries(self.root.join("multi")).filter(|_| self.layout == Layout::Recordings);
-        let sessions = uploads.flat_map(|upload| entries(upload.path()));
-        sessions.map(|session| format!("{}.tar", session.file_name().to_string_lossy())).collect()
+    /// Describes a name of a listing; `None` if it is gone.
+    fn object(&self, name: String) -> io::Result<Option<Object>> {
+        let is_pending = self.layout.is_summary(&name) && self.root.join(&name).symlink_metadata().is_err();
+        let version = is_pending.then(|| format!("{PENDING}{name}"));
+        let obstacle = match self.root.join(version.as_ref().unwrap_or(&name)).symlink_metadata() {
+            Ok(file) if file.is_file() => {
+                let (size, tag, modified) = (file.len(), tag(&file), file.modified()?.try_into().ok());
+                return Ok(Some(Object { name, size, tag, version, modified, ..Object::default() }));
+            }
+            Ok(file) if file.is_dir() => Obstacle::Denied,
+            Ok(_) => Obstacle::Special,
+            Err(error) if !is_about_file(&error) => return Err(error),
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => Obstacle::Denied,
+            // A name that was not UTF-8 is not found either.
+            Err(error) if error.kind() == ErrorKind::NotFound && !name.contains(char::REPLACEMENT_CHARACTER) => {
+                return Ok(None);
+            }
+            Err(_) => Obstacle::Name,
+        };
+        Ok(Some(Object { name, obstacle: Some(obstacle), ..Object::default() }))
     }
 
-    /// Opens the object `name` for reading.
-    pub(crate) fn open(&self, name: &str) -> io::Result<File> {
-        Entry::find(&self.root, name)?.open(OFlags::RDONLY)
+    /// Whether a recording is only the beginning of the parts in `folder`, from which Teleport assembles it under its
+    /// final name. An abandoned upload of the same session may stay there for ever.
+    fn lacks_parts(&self, recording: &Object, folder: &Path) -> bool {
+        let part = |entry: fs::DirEntry| {
+            let number: u64 = entry.file_name().to_str()?.strip_suffix(".part")?.parse().ok()?;
+            Some((number, entry.metadata().ok()?.len(), entry.file_name().into_string().ok()?))
+        };
+        let parts: Vec<_> = entries(folder.to_owned()).filter_map(part).collect();
+        let Some((_, size, first)) = parts.iter().min() else { return false };
+        let start = |root, name| read_range(&open(root, name).ok()?, 0..recording.size.min(*size).min(4 << 10)).ok();
+        let is_active =
+            [recording.modified.map(Into::into), folder.join(first).metadata().and_then(|part| part.modified()).ok()]
+                .into_iter()
+                .flatten()
+                .all(|at| !is_older(at, ASSEMBLING));
+        recording.size < parts.iter().map(|(_, size, _)| size).sum()
+            && (is_active || start(folder, first) == start(&self.root, &recording.name))
+    }
+
+    /// Reads a range of a listed object, and its attributes.
+    fn fetch(&self, object: &Object, range: Range<u64>) -> Fut<'static, (Bytes, Attributes)> {
+        let (listed, is_pending) = (object.tag.clone(), object.version.is_some());
+        self.blocking("read", object.version.as_ref().unwrap_or(&object.name), move |folder, name| {
+            let file = open(&folder.root, name).map_err(|error| gone(error, "the file is gone"))?;
+            if let Some(age) = file.metadata()?.modified()?.elapsed().ok().filter(|age| *age < folder.settle) {
+                std::thread::sleep(folder.settle - age);
+            }
+            let bytes = read_range(&file, range)?;
+            if tag(&file.metadata()?) != listed {
+                return Err(io::Error::other("the file is still being written"));
+            }
+            let mut json = [0; 16 << 10];
+            let length = rustix::fs::fgetxattr(&file, ATTRIBUTES, &mut json).unwrap_or(0);
+            let mut attributes: Attributes = serde_json::from_slice(&json[..length]).unwrap_or_default();
+            attributes.metadata.extend(is_pending.then(|| (OVERWRITABLE.to_owned(), "true".to_owned())));
+            Ok((bytes.into(), attributes))
+        })
+    }
+
+    /// Writes a whole file. Unless it `replaces`, returns false if its name exists.
+    fn write(&self, name: &str, bytes: Bytes, attributes: &Attributes, replaces: bool) -> Fut<'static, bool> {
+        let attributes = attributes.clone();
+        self.blocking("create", name, move |folder, name| {
+            let mut pending = folder.layout.is_summary(name).then(|| format!("{PENDING}{name}"));
+            let name = pending.take_if(|_| attributes.is_pending()).unwrap_or_else(|| name.to_owned());
+            let (id, file) = folder.begin_file(&attributes)?;
+            let published =
+                file.write_all_at(&bytes, 0).and_then(|()| file.sync_data()).and_then(|()| match replaces {
+                    true => folder.unfinished(&id)?.replace(&Entry::make(&folder.root, &name)?).map(|()| true),
+                    false => folder.publish(&id, &name),
+                });
+            let needless = if published.is_ok() { pending } else { Some(format!("{UNFINISHED}/{id}")) };
+            drop(needless.map(|name| Entry::find(&folder.root, &name)?.remove()));
+            published
+        })
     }
 
     /// Finds an unfinished file.
-    pub(crate) fn unfinished(&self, id: &str) -> io::Result<Entry> {
+    fn unfinished(&self, id: &str) -> io::Result<Entry> {
         Entry::find(&self.root, &format!("{UNFINISHED}/{id}"))
     }
 
     /// Fails if the subfolder [`UNFINISHED`] has vanished since [`Objects::make`], probably because of an unmount.
-    pub(crate) fn require_made(&self) -> io::Result<()> {
+    fn require_made(&self) -> io::Result<()> {
         let gone =
             "the destination folder was unmounted or replaced during the run; mount it again, or restart driftless";
         self.root.join(UNFINISHED).try_exists()?.then_some(()).ok_or_else(|| io::Error::other(gone))
     }
 
     /// Creates an empty unfinished file, and returns its id.
-    fn begin_file(&self) -> io::Result<(String, File)> {
+    fn begin_file(&self, attributes: &Attributes) -> io::Result<(String, File)> {
         self.require_made()?;
         let id = Uuid::new_v4().to_string();
-        let file = self.unfinished(&id)?.open(OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
+        let file = self.unfinished(&id)?.create(OFlags::WRONLY)?;
+        if *attributes != Attributes::default() {
+            rustix::fs::fsetxattr(&file, ATTRIBUTES, &serde_json::to_vec(attributes)?, XattrFlags::empty())
+                .unwrap_or_default();
+        }
         Ok((id, file))
     }
 
@@ -155,14 +245,33 @@ impl Folder {
         let named = unfinished.publish(&Entry::make(&self.root, name)?);
         drop(unfinished.remove());
         match named {
+            Err(_) if self.root.join(name).is_dir() => Err(ErrorKind::IsADirectory.into()),
             Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
             named => named.map(|()| true),
         }
     }
 }
 
+fn open(root: &Path, name: &str) -> io::Result<File> {
+    Entry::find(root, name)?.open(OFlags::RDONLY)
+}
+
+/// Lists a folder that need not exist.
+fn entries(folder: PathBuf) -> impl Iterator<Item = fs::DirEntry> {
+    fs::read_dir(folder).into_iter().flatten().flatten()
+}
+
+/// Whether an error concerns one name, and not the whole disk.
+fn is_about_file(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied | ErrorKind::InvalidFilename)
+}
+
+fn is_older(time: SystemTime, age: Duration) -> bool {
+    time.elapsed().is_ok_and(|elapsed| elapsed > age)
+}
+
 /// Reads exactly these bytes of a file.
-pub(crate) fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> {
+fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; usize::try_from(range.end - range.start).map_err(io::Error::other)?];
     file.read_exact_at(&mut bytes, range.start).map(|()| bytes)
 }
@@ -178,7 +287,7 @@ fn tag(file: &Metadata) -> String {
 
 fn is_abandoned(entry: &fs::DirEntry) -> bool {
     let modified = entry.metadata().and_then(|file| file.modified());
-    modified.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > ABANDONED_AFTER))
+    modified.is_ok_and(|at| is_older(at, ABANDONED_AFTER))
 }
 
 impl Objects for Folder {
@@ -193,32 +302,28 @@ impl Objects for Folder {
     }
 
     fn read<'a>(&'a self, object: &'a Object, range: Range<u64>) -> Fut<'a, Bytes> {
-        let listed = object.tag.clone();
-        let settle = self.settle;
-        self.blocking("read", &object.name, move |folder, name| {
-            let file = folder.open(name).map_err(|error| gone(error, "the file is gone"))?;
-            if let Some(age) = file.metadata()?.modified()?.elapsed().ok().filter(|age| *age < settle) {
-                std::thread::sleep(settle - age);
-            }
-            let bytes = read_range(&file, range)?;
-            if tag(&file.metadata()?) != listed {
-                return Err(io::Error::other("the file is still being written"));
-            }
-            Ok(bytes.into())
-        })
+        Box::pin(async { Ok(self.fetch(object, range).await?.0) })
     }
 
-    fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> Fut<'a, bool> {
-        self.blocking("create", name, move |folder, name| {
-            let (id, file) = folder.begin_file()?;
-            let written = file.write_all_at(&bytes, 0).and_then(|()| file.sync_data());
-            let published = written.and_then(|()| folder.publish(&id, name));
-            published.inspect_err(|_| drop(folder.unfinished(&id).and_then(|file| file.remove())))
-        })
+    fn open<'a>(&'a self, object: &'a Object, length: u64) -> Fut<'a, (Bytes, Attributes)> {
+        self.fetch(object, 0..length)
     }
 
-    fn begin<'a>(&'a self, name: &'a str) -> Fut<'a, String> {
-        self.blocking("create", name, |folder, _| Ok(folder.begin_file()?.0))
+    fn create<'a>(&'a self, name: &'a str, bytes: Bytes, attributes: &'a Attributes) -> Fut<'a, bool> {
+        self.write(name, bytes, attributes, false)
+    }
+
+    fn is_mutable(&self, name: &str) -> bool {
+        self.layout == Layout::Recordings && [SUMMARY, ".metadata", ".thumbnail"].iter().any(|end| name.ends_with(end))
+    }
+
+    fn replace<'a>(&'a self, old: &'a Object, bytes: Bytes, attributes: &'a Attributes) -> Fut<'a, ()> {
+        Box::pin(async { self.write(&old.name, bytes, attributes, true).await.map(drop) })
+    }
+
+    fn begin<'a>(&'a self, name: &'a str, attributes: &'a Attributes) -> Fut<'a, String> {
+        let attributes = attributes.clone();
+        self.blocking("create", name, move |folder, _| Ok(folder.begin_file(&attributes)?.0))
     }
 
     fn put_part<'a>(&'a self, upload: &'a Upload, _: usize, offset: u64, bytes: Bytes) -> Fut<'a, String> {
@@ -285,7 +390,7 @@ mod tests {
         std::os::unix::fs::symlink("/etc/passwd", dir.path().join("link")).unwrap();
         let folder = Folder::new(dir.path(), Layout::Raw, Duration::ZERO);
         let mut listed: Vec<Object> = folder.list("", "").try_collect().await.unwrap();
-        assert!(listed.pop().is_some_and(|link| link.name == "link" && link.is_unreadable));
+        assert!(listed.pop().is_some_and(|link| link.name == "link" && link.obstacle == Some(Obstacle::Special)));
         names.sort();
         assert!(listed.into_iter().map(|object| object.name).eq(names));
     }

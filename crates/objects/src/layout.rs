@@ -5,8 +5,10 @@
 /// The subfolder of a destination that holds the files which are still being written.
 pub const UNFINISHED: &str = ".driftless";
 
-/// The symbolic link to the newest audit log file.
-pub(crate) const LINK: &str = "events.log";
+/// Ends the name of a session's summary. Teleport writes it as pending, and overwrites it when it is final.
+pub(crate) const SUMMARY: &str = ".summary.json";
+/// The metadata, with the value `true`, by which Teleport knows a pending summary in S3.
+pub(crate) const OVERWRITABLE: &str = "teleport-internal-overwritable";
 
 /// What a bucket or folder holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -16,8 +18,6 @@ pub enum Layout {
     Recordings,
     /// Audit events as Parquet files: `<day>/<uuid>.parquet`.
     Athena,
-    /// Audit events as growing files: `<server>/<day>.00:00:00.log`.
-    AuditLog,
     /// Any objects.
     Raw,
     /// The objects of a backup. No pipeline copies these.
@@ -26,15 +26,14 @@ pub enum Layout {
 
 impl Layout {
     /// The values of the key `layout`.
-    pub const WORDS: [(&str, Self); 4] =
-        [("recordings", Self::Recordings), ("athena", Self::Athena), ("audit_log", Self::AuditLog), ("raw", Self::Raw)];
+    pub const WORDS: [(&str, Self); 3] =
+        [("recordings", Self::Recordings), ("athena", Self::Athena), ("raw", Self::Raw)];
 
     /// Returns whether the folder `name` can hold objects of this layout. `name` has no slash at its end.
     pub(crate) fn has_folder(self, name: &str) -> bool {
         match self {
             // Recordings are never in a subfolder. Teleport uses subfolders for its unfinished uploads.
             Self::Recordings => false,
-            Self::AuditLog => !name.contains('/') && !["records", "upload", "playbacks", UNFINISHED].contains(&name),
             Self::Backup => matches!(name.split('/').next(), Some("log" | "snapshots")),
             Self::Athena | Self::Raw => name.split('/').next() != Some(UNFINISHED),
         }
@@ -46,10 +45,14 @@ impl Layout {
         let is_wanted = match self {
             Self::Recordings => !file.starts_with('.') && !file.ends_with(".lock"),
             Self::Athena => file.ends_with(".parquet"),
-            Self::AuditLog => file.ends_with(".log") && name != LINK,
             Self::Raw | Self::Backup => true,
         };
-        is_wanted && !file.is_empty() && folder.is_none_or(|folder| self.has_folder(folder))
+        is_wanted && folder.is_none_or(|folder| self.has_folder(folder))
+    }
+
+    /// Returns whether Teleport overwrites the object `name` in every kind of store.
+    pub(crate) fn is_summary(self, name: &str) -> bool {
+        self == Self::Recordings && name.ends_with(SUMMARY)
     }
 
     /// Returns the *group* of `name`: `<session>.` for recordings, otherwise the whole name. All stores list groups in
@@ -101,11 +104,8 @@ mod tests {
             (Layout::Recordings, "0b5d.tar.lock", false),
             (Layout::Athena, "2026-04-01/019.parquet", true),
             (Layout::Athena, "results/7.csv", false),
-            (Layout::AuditLog, "4f1c/2026-04-01.00:00:00.log", true),
-            (Layout::AuditLog, "2026-04-01.00:00:00.log", true),
-            (Layout::AuditLog, "upload/a.log", false),
             (Layout::Raw, "a/b/c", true),
-            (Layout::Raw, "a/b/", false),
+            (Layout::Raw, "a/b/", true),
             (Layout::Raw, ".driftless/7", false),
         ] {
             assert_eq!(layout.has(name), has, "{layout:?} {name}");

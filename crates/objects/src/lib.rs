@@ -1,13 +1,13 @@
-//! Copies objects: session recordings, Athena's Parquet files and audit log files, between buckets and folders.
+//! Copies objects: session recordings and Athena's Parquet files, between buckets and folders.
 //!
-//! An object has a name and never changes. So copying objects needs no lanes, checkpoints or claims. A *pass* lists
+//! An object has a name and rarely changes. So copying objects needs no lanes, checkpoints or claims. A *pass* lists
 //! both sides and creates the objects that the destination lacks.
 //!
-//! Invariant: driftless never replaces or removes an object that the destination had. So any number of passes may run
-//! at once, or end at any moment.
+//! Invariant: driftless never removes an object that the destination had, and replaces only those that Teleport itself
+//! overwrites, by a later version. So any number of passes may run at once, or end at any moment.
 //!
-//! Read the files in this order: `store.rs` is the contract, `compare.rs` pairs two listings, `pass.rs` decides what to
-//! copy, and `transfer.rs` copies one object. `log.rs` copies audit log files, the only objects that grow.
+//! Read the files in this order: `store.rs` is the contract, `compare.rs` pairs two listings, `pass.rs` goes through the
+//! pairs, `judge.rs` decides about one, and `transfer.rs` copies one object.
 //!
 //! Of driftless, this crate uses only `driftless-core` and `driftless-aws`.
 #![warn(unreachable_pub)]
@@ -15,10 +15,9 @@
 #[cfg(feature = "buckets")]
 pub mod bucket;
 pub mod compare;
-mod entry;
 pub mod folder;
+pub mod judge;
 pub mod layout;
-pub mod log;
 pub mod pass;
 pub mod settings;
 pub mod store;

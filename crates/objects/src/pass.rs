@@ -1,22 +1,24 @@
 //! A pass: lists both sides, and copies the objects that the destination lacks.
 //!
-//! An object that cannot be copied does not hold up the others. The pass fails at its end, and the next pass begins
-//! with that object.
+//! An object that cannot be copied does not hold up the others. It is counted, and the next pass tries it again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use futures_util::TryStreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use jiff::Timestamp;
 use tokio::task::JoinSet;
 
 use crate::compare::pairs;
-use crate::layout::is_portable;
-use crate::store::Object;
-use crate::transfer::{Copier, Outcome};
+use crate::judge::{Task, Verdict};
+use crate::store::{Object, Obstacle};
+use crate::transfer::Copier;
 
-/// LIMIT: after this many failures in a row, a pass assumes that a side is down, and ends.
-const MAX_FAILURES: u32 = 32;
+/// LIMIT: after this many failures in a row, a pass asks whether a side is down.
+const MAX_FAILURES: u64 = 32;
+/// LIMIT: it also ends if they have this many bytes. A full destination would waste a download of the whole source.
+const MAX_FAILED_BYTES: u64 = 4 << 30;
 /// LIMIT: how many objects a [`Count`] names.
 const MAX_NAMES: usize = 20;
 
@@ -33,7 +35,7 @@ pub struct Count {
 
 impl Count {
     /// Counts one object.
-    pub fn add(&mut self, object: &Object) {
+    fn add(&mut self, object: &Object) {
         (self.objects, self.bytes) = (self.objects + 1, self.bytes.saturating_add(object.size));
         if self.names.len() < MAX_NAMES {
             self.names.push(object.name.escape_debug().to_string());
@@ -46,112 +48,113 @@ impl Count {
     }
 }
 
-/// What a pass or a comparison has found so far.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// What a pass has found so far.
+#[derive(Debug, Default)]
 pub struct Tally {
     /// The objects of the source.
     pub listed: Count,
-    /// Objects that the destination lacked. A pass counts an object here only after it has copied the object.
+    /// Objects that the destination lacked. A pass that writes counts them after it has copied them.
     pub missing: Count,
+    /// The same for objects that Teleport has overwritten since they were copied.
+    pub outdated: Count,
     /// Objects whose copy differs. driftless does not replace these copies.
     pub different: Count,
-    /// Objects that cannot be copied, because they are unreadable or their names are not portable.
-    pub left_out: Count,
-    /// Objects that were overwritten at the source, so that they have several versions. Also log files whose copy has
-    /// diverged from the source.
+    /// Objects of which only name and size could be compared.
+    pub uncompared: Count,
+    /// Objects that cannot be copied.
+    pub left_out: BTreeMap<Obstacle, Count>,
+    /// Objects whose requests have failed.
+    pub failed: Count,
+    /// The error of the last of them.
+    pub error: Option<Error>,
+    /// Objects that have several versions at the source, although Teleport writes them once.
     pub rewritten: Count,
     /// The pass has finished with every object up to this name.
     pub done: String,
 }
 
 impl Tally {
-    /// Counts an object of the source, given its `copy` in the destination. Returns whether it must be copied.
-    pub fn needs_copy(&mut self, object: &Object, copy: Option<&Object>) -> bool {
+    fn add(&mut self, object: &Object, verdict: Result<Verdict>) {
         self.listed.add(object);
         if object.has_later_versions {
             self.rewritten.add(object);
         }
-        match copy {
-            Some(copy) if copy.size != object.size => self.different.add(object),
-            Some(_) => {}
-            None if object.is_unreadable || !is_portable(&object.name) => self.left_out.add(object),
-            None => return true,
-        }
-        false
-    }
-}
-
-/// The copies that a pass has started.
-#[derive(Default)]
-struct Copies {
-    running: JoinSet<(u64, Object, Result<Outcome>)>,
-    /// The running copies. Maps an object's number in the listing to the name of the object listed before it.
-    open: BTreeMap<u64, String>,
-    /// The first object in the listing whose copy failed: its number, the name listed before it, and the error.
-    failed: Option<(u64, String, Error)>,
-    failures_in_a_row: u32,
-}
-
-impl Copies {
-    fn finish(&mut self, number: u64, object: &Object, outcome: Result<Outcome>, tally: &mut Tally) {
-        let before = self.open.remove(&number).unwrap_or_default();
-        self.failures_in_a_row = if outcome.is_ok() { 0 } else { self.failures_in_a_row + 1 };
-        match outcome {
-            Ok(Outcome::Copied) => tally.missing.add(object),
-            Ok(Outcome::Different) => tally.different.add(object),
-            Ok(Outcome::Exists) => {}
-            Err(_) if self.failed.as_ref().is_some_and(|(earlier, ..)| *earlier < number) => {}
-            Err(error) => self.failed = Some((number, before, error)),
+        match verdict {
+            Ok(Verdict::Present) => {}
+            Ok(Verdict::Uncompared) => self.uncompared.add(object),
+            Ok(Verdict::Missing) => self.missing.add(object),
+            Ok(Verdict::Outdated) => self.outdated.add(object),
+            Ok(Verdict::Different) => self.different.add(object),
+            Ok(Verdict::LeftOut(obstacle)) => self.left_out.entry(obstacle).or_default().add(object),
+            Err(error) => {
+                self.failed.add(object);
+                self.error = Some(error);
+            }
         }
     }
 
-    /// Returns the name after which a new pass must resume: the last object before any running or failed copy.
-    fn before_unfinished(&self) -> Option<&String> {
-        let failed = self.failed.as_ref().map(|(number, before, _)| (number, before));
-        self.open.first_key_value().into_iter().chain(failed).min().map(|(_, before)| before)
+    /// Returns the number of objects that were left out or have failed, and their bytes.
+    pub fn uncopied(&self) -> (u64, u64) {
+        let all = self.left_out.values().chain([&self.failed]);
+        all.fold((0, 0), |(objects, bytes), count| (objects + count.objects, count.bytes.saturating_add(bytes)))
     }
 }
 
-/// Copies the missing objects whose names begin with `prefix` and come after `tally.done`. Adds to `tally`, and calls
+/// Does `task` for the objects whose names begin with `prefix` and come after `tally.done`. Adds to `tally`, and calls
 /// `progress` after each object. Dropping the future ends all its copies.
 ///
 /// # Errors
-/// The error of a listing, or of the earliest object that could not be copied.
+/// If a side is down. A later pass with the same tally goes on after the objects that have failed.
 pub async fn pass(
     copier: &Arc<Copier>,
+    task: Task,
     prefix: &str,
     tally: &mut Tally,
     progress: &(dyn Fn(&Tally) + Sync),
 ) -> Result<()> {
-    let after = tally.done.clone();
-    let mut pairs = pairs(copier.layout, copier.source.list(prefix, &after), copier.sink.list(prefix, &after));
-    let (mut copies, mut last, mut is_listed) = (Copies::default(), after.clone(), false);
-    while copies.failures_in_a_row < MAX_FAILURES && !(is_listed && copies.running.is_empty()) {
+    let (Copier { source, sink, .. }, after, now) = (&**copier, tally.done.clone(), Timestamp::now());
+    let copies = if task.writes || sink.exists().await? { sink.list(prefix, &after) } else { stream::empty().boxed() };
+    let mut pairs = pairs(copier.layout, source.list(prefix, &after), copies);
+    // `open` maps the number of each running object to the name that was listed before it.
+    let (mut running, mut open) = (JoinSet::<(u64, Object, Result<Verdict>)>::new(), BTreeMap::new());
+    let (mut last, mut number, mut is_listed, mut failures) = (after.clone(), 0, false, Count::default());
+    while !(is_listed && running.is_empty()) {
         tokio::select! {
             biased;
-            Some(ended) = copies.running.join_next() => {
+            Some(ended) = running.join_next() => {
                 let panicked = |_| Error::bug("cannot copy an object: its task has panicked");
-                let (number, object, outcome) = ended.map_err(panicked)?;
-                copies.finish(number, &object, outcome, tally);
+                let (number, object, verdict) = ended.map_err(panicked)?;
+                open.remove(&number);
+                if verdict.is_ok() { failures = Count::default() } else { failures.add(&object) }
+                if let Err(error) = &verdict && failures.objects.is_multiple_of(MAX_FAILURES) {
+                    let exist = tokio::try_join!(source.exists(), sink.exists())?;
+                    if exist != (true, true) || failures.bytes > MAX_FAILED_BYTES {
+                        return Err(Error::new(error.fault(), error.to_string()));
+                    }
+                }
+                tally.add(&object, verdict);
             }
-            pair = pairs.try_next(), if !is_listed && copies.running.len() < copier.parallel => {
+            pair = pairs.try_next(), if !is_listed && running.len() < copier.parallel => {
                 let Some((object, copy)) = pair? else {
                     is_listed = true;
                     continue;
                 };
                 let before = std::mem::replace(&mut last, object.name.clone());
-                if tally.needs_copy(&object, copy.as_ref()) {
-                    let (copier, number) = (Arc::clone(copier), tally.listed.objects);
-                    copies.open.insert(number, before);
-                    copies.running.spawn(async move {
-                        let outcome = copier.copy(&object).await;
-                        (number, object, outcome)
+                if let Some(verdict) = copier.judge(&object, copy.as_ref(), task, now) {
+                    tally.add(&object, Ok(verdict));
+                } else {
+                    let copier = Arc::clone(copier);
+                    number += 1;
+                    open.insert(number, before);
+                    running.spawn(async move {
+                        let verdict = copier.examine(&object, copy.as_ref(), task).await;
+                        (number, object, verdict)
                     });
                 }
             }
         }
-        tally.done.clone_from(copies.before_unfinished().unwrap_or(&last));
+        tally.done.clone_from(open.values().next().unwrap_or(&last));
         progress(tally);
     }
-    copies.failed.map_or(Ok(()), |(.., error)| Err(error))
+    Ok(())
 }

@@ -120,6 +120,14 @@ impl Settings {
     /// Reads the keys of `src` or `dst`.
     pub fn read(keys: Section<'_>) -> Result<Self> {
         keys.accept(&["type"]);
+        if keys
+            .own("layout")
+            .is_some_and(|node| node.value.json().as_str().is_some_and(|word| word.starts_with("audit")))
+        {
+            return Err(
+                keys.wrong("type", "must be `files` for an audit log, with `layout: audit` and `data_dir` or `path`")
+            );
+        }
         let layout = keys.choice("layout", &Layout::WORDS)?.unwrap_or_default();
         Self::read_location(keys, layout)
     }
@@ -162,9 +170,6 @@ impl Settings {
                 (Location::Folder(parts.path.into()), String::new())
             }
             "file" => return Err("must have an absolute path, such as file:///var/lib/teleport/log".to_owned()),
-            _ if layout == Layout::AuditLog => {
-                return Err("must be a folder (file://…) for `layout: audit_log`, because log files grow".to_owned());
-            }
             "s3" => (parts.s3()?, parts.path),
             // Teleport has no URI for a backup, so these take the usual forms.
             "gs" if layout == Layout::Backup && parts.path.len() > 1 => {

@@ -1,5 +1,6 @@
-//! The contract of a bucket or a folder. No method replaces an object.
+//! The contract of a bucket or a folder.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -8,8 +9,13 @@ use driftless_core::model::Finding;
 use driftless_core::source::Fut;
 use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 
-/// An object, as a listing shows it. If the store keeps versions, this is the oldest one.
+use crate::layout::OVERWRITABLE;
+
+/// An object, as a listing shows it. If the store keeps versions, this is the one that Teleport reads: the oldest,
+/// unless [`Objects::is_mutable`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Object {
     /// The name, without the side's prefix.
@@ -23,8 +29,70 @@ pub struct Object {
     /// Whether the store also has later versions of the object. Teleport writes a recording only once, so a later
     /// version may be a forgery.
     pub has_later_versions: bool,
-    /// Whether driftless cannot read the object: it is in an archive such as S3 Glacier, or it is no ordinary file.
-    pub is_unreadable: bool,
+    /// When the object was written, by the store's clock.
+    pub modified: Option<Timestamp>,
+    /// What the listing shows to be in the way of a copy.
+    pub obstacle: Option<Obstacle>,
+}
+
+/// Why an object is left out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Obstacle {
+    /// It is in an archive such as S3 Glacier, and was not restored.
+    Archived,
+    /// It is no ordinary file.
+    Special,
+    /// Not every store can hold its name.
+    Name,
+    /// The destination would need a file and a folder of one name.
+    Conflict,
+    /// Teleport has not finished assembling it.
+    Unfinished,
+    /// It was overwritten, and one of the two stores counts only the first version.
+    Overwritten,
+    /// Its copy was written later, or it is empty and its copy is not.
+    Superseded,
+    /// The source does not let driftless read it.
+    Denied,
+}
+
+/// Writes a clause about several objects, which follows "because".
+impl std::fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Archived => "they are archived, and not restored",
+            Self::Special => "they are links or special files",
+            Self::Name => "their names have a part that is empty, `.`, `..`, over 255 bytes, or not printable text",
+            Self::Conflict => "the destination cannot have a file and a folder of one name",
+            Self::Unfinished => "Teleport has not finished assembling them from their parts in `multi`",
+            Self::Overwritten => "the replica has another version, and a bucket counts only the first",
+            Self::Superseded => "they are empty, or older than the versions in the replica",
+            Self::Denied => "driftless may not read them",
+        })
+    }
+}
+
+/// The [`driftless_core::error::Error::code`] for [`Obstacle::Archived`].
+pub(crate) const ARCHIVED: &str = "InvalidObjectState";
+/// The same for [`Obstacle::Conflict`].
+pub(crate) const CONFLICT: &str = "FileOrFolder";
+
+/// What a store keeps beside an object's bytes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attributes {
+    /// `cache-control`, and `content-` with `type`, `encoding`, `language` or `disposition`.
+    pub headers: BTreeMap<String, String>,
+    /// The user's own metadata, with names in lower case.
+    pub metadata: BTreeMap<String, String>,
+    /// The object's tags.
+    pub tags: BTreeMap<String, String>,
+}
+
+impl Attributes {
+    /// Whether these belong to a summary that Teleport will still overwrite.
+    pub(crate) fn is_pending(&self) -> bool {
+        self.metadata.get(OVERWRITABLE).is_some_and(|value| value == "true")
+    }
 }
 
 /// An upload of one object in parts. It outlives the process that began it.
@@ -34,6 +102,8 @@ pub struct Upload {
     pub name: String,
     /// The id that [`Objects::begin`] returned.
     pub id: String,
+    /// What [`Objects::begin`] was given. Azure takes it only at the end.
+    pub attributes: Attributes,
 }
 
 /// The objects of one side.
@@ -46,11 +116,20 @@ pub trait Objects: Send + Sync {
     /// Reads exactly these bytes of a listed object. Fails if the object has changed since the listing.
     fn read<'a>(&'a self, object: &'a Object, range: Range<u64>) -> Fut<'a, Bytes>;
 
+    /// Reads the first `length` bytes like [`Objects::read`], and the object's attributes.
+    fn open<'a>(&'a self, object: &'a Object, length: u64) -> Fut<'a, (Bytes, Attributes)>;
+
     /// Creates an object, unless its name exists. Returns whether it was created.
-    fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> Fut<'a, bool>;
+    fn create<'a>(&'a self, name: &'a str, bytes: Bytes, attributes: &'a Attributes) -> Fut<'a, bool>;
+
+    /// Whether Teleport may overwrite the object `name` in this store, and reads its newest version.
+    fn is_mutable(&self, name: &str) -> bool;
+
+    /// Overwrites a listed object that [`Objects::is_mutable`].
+    fn replace<'a>(&'a self, old: &'a Object, bytes: Bytes, attributes: &'a Attributes) -> Fut<'a, ()>;
 
     /// Begins an upload in parts, and returns its id.
-    fn begin<'a>(&'a self, name: &'a str) -> Fut<'a, String>;
+    fn begin<'a>(&'a self, name: &'a str, attributes: &'a Attributes) -> Fut<'a, String>;
 
     /// Writes part number `index` (from 0), which begins at byte `offset`, and returns its id. Idempotent. The error is
     /// [`driftless_core::error::Fault::PositionLost`] if the store no longer has the upload.

@@ -16,13 +16,14 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use bytes::Bytes;
 use driftless_core::error::{Error, Fault, Result};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
+use crate::judge::{Verdict, Verdicts};
 use crate::layout::Layout;
-use crate::store::{Object, Objects, Upload, find};
+use crate::store::{Attributes, Object, Objects, Upload, find};
 
 /// Size of a part in bytes. S3 and GCS need at least 5 MiB.
 const PART_SIZE: u64 = 8 << 20;
@@ -33,15 +34,17 @@ const PARTS_AT_ONCE: usize = 4;
 /// Pause between two checks whether another pass has finished an object.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The result of copying an object.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// driftless has created the object.
-    Copied,
-    /// The destination already had an object of this name and size.
-    Exists,
-    /// The destination has an object of this name with a different size.
-    Different,
+/// An error, with the side that it came from.
+pub(crate) enum Failure {
+    Source(Error),
+    Sink(Error),
+}
+
+/// Most requests go to the destination.
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self::Sink(error)
+    }
 }
 
 /// Limits the memory and the rate of all copies of one pipeline.
@@ -63,7 +66,7 @@ impl Budget {
     }
 
     /// Reserves `bytes` of memory, or all memory if `bytes` exceeds the limit. Then waits for the rate limit.
-    async fn take(&self, bytes: u64) -> SemaphorePermit<'_> {
+    pub(crate) async fn take(&self, bytes: u64) -> SemaphorePermit<'_> {
         let needed = u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX).min(self.kibibytes);
         let permit = self.memory.acquire_many(needed).await.expect("the semaphore is never closed");
         if let Some(rate) = self.rate {
@@ -93,10 +96,12 @@ pub struct Copier {
     pub budget: Budget,
     /// The folder for the files that record the progress of multipart uploads.
     pub uploads: PathBuf,
-    /// A callback for each object that the copier has created.
+    /// A callback for each object that the copier has written.
     pub created: Box<dyn Fn(&Object) + Send + Sync>,
     /// The names of the objects that are being copied.
     pub busy: Mutex<HashSet<String>>,
+    /// What earlier passes have found out.
+    pub verdicts: Mutex<Verdicts>,
 }
 
 /// The first line of the local file that records a multipart upload.
@@ -116,59 +121,56 @@ struct Part {
 }
 
 /// A guard that removes a name from [`Copier::busy`] when it is dropped.
-struct Busy<'a>(&'a Copier, &'a str);
+pub(crate) struct Busy<'a>(&'a Copier, &'a str);
 
 impl Drop for Busy<'_> {
     fn drop(&mut self) {
-        self.0.busy().remove(self.1);
+        self.0.busy.lock().remove(self.1);
     }
 }
 
 impl Copier {
-    fn busy(&self) -> MutexGuard<'_, HashSet<String>> {
-        self.busy.lock()
+    /// Waits until no other pass works on this object. A listing and an audit event may both find it.
+    pub(crate) async fn turn<'a>(&'a self, name: &'a str) -> Busy<'a> {
+        while !self.busy.lock().insert(name.to_owned()) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Busy(self, name)
     }
 
     /// Copies an object of the source, unless the destination already has an object of that name.
-    ///
-    /// # Errors
-    /// Any error of either side. Transient if the bytes were damaged on their way.
-    pub async fn copy(&self, object: &Object) -> Result<Outcome> {
-        // A listing and an audit event may start copies of the same object. Run one at a time: they share a record.
-        while !self.busy().insert(object.name.clone()) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        let _busy = Busy(self, &object.name);
+    pub(crate) async fn copy(&self, object: &Object) -> Result<Verdict, Failure> {
         let created = if object.size <= PART_SIZE { self.whole(object).await } else { self.in_parts(object).await };
         if let Some(checksums) = created? {
             self.read_back(object, &checksums).await?;
             (self.created)(object);
-            return Ok(Outcome::Copied);
+            return Ok(Verdict::Missing);
         }
         match find(&*self.sink, &object.name).await? {
-            Some(copy) if copy.size == object.size => Ok(Outcome::Exists),
-            Some(_) => Ok(Outcome::Different),
+            Some(copy) if copy.size == object.size => Ok(Verdict::Present),
+            Some(_) if self.sink.is_mutable(&object.name) => {
+                Err(Error::transient(format!("cannot create {}: another version has just arrived", object.name)).into())
+            }
+            Some(_) => Ok(Verdict::Different),
             None => Err(Error::transient(format!(
                 "cannot create {}: the destination says that this name is in use, but lists no such object",
                 object.name
-            ))),
+            ))
+            .into()),
         }
     }
 
-    /// Returns whether two objects of the same size have the same bytes.
-    ///
-    /// # Errors
-    /// If either object cannot be read.
-    pub async fn is_equal(&self, object: &Object, copy: &Object) -> Result<bool> {
+    /// Compares all bytes of two objects of the same size.
+    pub(crate) async fn compare(&self, object: &Object, copy: &Object) -> Result<Verdict, Failure> {
         for range in parts(object.size) {
             let _memory = self.budget.take(2 * (range.end - range.start)).await;
-            let (ours, theirs) =
-                tokio::try_join!(self.source.read(object, range.clone()), self.sink.read(copy, range))?;
-            if ours != theirs {
-                return Ok(false);
+            match tokio::try_join!(self.source.read(object, range.clone()), self.sink.read(copy, range)) {
+                Err(error) if error.fault() == Fault::Refused => return Ok(Verdict::Uncompared),
+                Ok((ours, theirs)) if ours != theirs => return Ok(Verdict::Different),
+                read => drop(read?),
             }
         }
-        Ok(true)
+        Ok(Verdict::Present)
     }
 
     fn checksum(&self, bytes: &Bytes) -> String {
@@ -176,23 +178,24 @@ impl Copier {
     }
 
     /// Copies a small object. Returns its checksum, or `None` if the name exists already.
-    async fn whole(&self, object: &Object) -> Result<Option<Vec<String>>> {
+    async fn whole(&self, object: &Object) -> Result<Option<Vec<String>>, Failure> {
         let _memory = self.budget.take(object.size).await;
-        let bytes = self.source.read(object, 0..object.size).await?;
+        let (bytes, attributes) = self.source.open(object, object.size).await.map_err(Failure::Source)?;
         let checksum = self.checksum(&bytes);
-        Ok(self.sink.create(&object.name, bytes).await?.then(|| vec![checksum]))
+        Ok(self.sink.create(&object.name, bytes, &attributes).await?.then(|| vec![checksum]))
     }
 
     /// Copies a large object. Returns the checksums of its parts, or `None` if the name exists already.
-    async fn in_parts(&self, object: &Object) -> Result<Option<Vec<String>>> {
+    async fn in_parts(&self, object: &Object) -> Result<Option<Vec<String>>, Failure> {
         if find(&*self.sink, &object.name).await?.is_some() {
             return Ok(None);
         }
         let record = self.uploads.join(sha256(object.name.as_bytes()));
-        let (upload, mut done) = self.resume(object, &record).await?;
+        let (_, attributes) = self.source.open(object, 1).await.map_err(Failure::Source)?;
+        let (upload, mut done) = self.resume(object, &attributes, &record).await?;
         let completed = match self.put_parts(object, &upload, &record, &mut done).await {
             // The next attempt continues after the recorded parts.
-            Err(error) if error.fault() != Fault::PositionLost => return Err(error),
+            Err(error) if error.fault() != Fault::PositionLost => return Err(error.into()),
             Err(error) => Err(error),
             Ok(()) => self.sink.complete(&upload, done.iter().map(|part| part.id.clone()).collect()).await,
         };
@@ -205,8 +208,8 @@ impl Copier {
     }
 
     /// Resumes the upload that the file `record` describes, or begins a new upload. Also returns the finished parts.
-    async fn resume(&self, object: &Object, record: &Path) -> Result<(Upload, Vec<Part>)> {
-        let upload = |id| Upload { name: object.name.clone(), id };
+    async fn resume(&self, object: &Object, attributes: &Attributes, record: &Path) -> Result<(Upload, Vec<Part>)> {
+        let upload = |id| Upload { name: object.name.clone(), id, attributes: attributes.clone() };
         let text = std::fs::read_to_string(record).unwrap_or_default();
         // A crash may have cut the last line.
         let (first, rest) = text.split_once('\n').unwrap_or_default();
@@ -218,7 +221,7 @@ impl Copier {
                     drop(self.sink.abort(&upload(header.id)).await);
                 }
                 done.clear();
-                self.sink.begin(&object.name).await?
+                self.sink.begin(&object.name, attributes).await?
             }
         };
         drop(std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.uploads));
@@ -271,9 +274,9 @@ fn parts(size: u64) -> impl Iterator<Item = Range<u64>> {
     (0..size.div_ceil(part)).map(move |index| index * part..size.min((index + 1).saturating_mul(part)))
 }
 
-/// Returns how many requests the copy of an object of `size` bytes sends to both sides together.
-pub fn requests(size: u64) -> u64 {
-    if size <= PART_SIZE { 2 } else { 2 * parts(size).count() as u64 + 3 }
+/// Returns about how many requests the copy of these objects sends to each side.
+pub fn requests(objects: u64, bytes: u64) -> u64 {
+    objects + bytes / PART_SIZE
 }
 
 fn sha256(bytes: &[u8]) -> String {

@@ -106,8 +106,8 @@ impl Events for AuditTable {
         }
     }
 
-    fn has_kind(&self, row: Row<'_>, kind: &str) -> bool {
-        self.values(row).is_some_and(|[_, _, found, ..]| found.bytes() == Some(kind.as_bytes()))
+    fn has_kind(&self, row: Row<'_>, kinds: &[&str]) -> bool {
+        self.values(row).is_some_and(|[_, _, found, ..]| text(found).is_some_and(|kind| kinds.contains(&kind)))
     }
 
     fn decode(&self, row: Row<'_>) -> Option<Event> {

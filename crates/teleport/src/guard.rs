@@ -132,15 +132,15 @@ pub struct Watched {
 pub struct ClusterGuard {
     watched: Watched,
     /// Decodes the rows that the pipeline copies.
-    source_codec: Arc<dyn Codec>,
+    source_codec: Option<Arc<dyn Codec>>,
     seen: Mutex<KnownHeartbeats>,
     /// The destination's key range, as the last successful check has found it.
     range: Mutex<OnceLock<Range>>,
 }
 
 impl ClusterGuard {
-    /// Creates a guard. `source_codec` decodes the rows that the pipeline copies.
-    pub fn new(watched: Watched, source_codec: Arc<dyn Codec>) -> Self {
+    /// Creates a guard. `source_codec` decodes the rows that the pipeline copies, if heartbeats count.
+    pub fn new(watched: Watched, source_codec: Option<Arc<dyn Codec>>) -> Self {
         Self { watched, source_codec, seen: Mutex::default(), range: Mutex::default() }
     }
 
@@ -344,12 +344,10 @@ impl Guard for ClusterGuard {
 
     /// Records the heartbeats in a batch from the source.
     fn note(&self, batch: &Batch) {
-        if self.watched.sink_items.is_none() {
-            return;
-        }
+        let Some(codec) = &self.source_codec else { return };
         for row in batch.rows().filter(|row| row.op == Op::Put && row.key.starts_with(AUTH_SERVERS)) {
             // Ignore a row that cannot be read: the lane that writes it reports the error.
-            if let Ok(Some(heartbeat)) = self.source_codec.item(row).map(|item| heartbeat(row.key, &item)) {
+            if let Ok(Some(heartbeat)) = codec.item(row).map(|item| heartbeat(row.key, &item)) {
                 self.seen().learn(&heartbeat.server, heartbeat.until);
             }
         }

@@ -1,7 +1,9 @@
-//! Teleport's audit log in DynamoDB and in PostgreSQL: written and searched as Teleport does it, by boto3 and `psql`.
+//! Teleport's audit log in DynamoDB, PostgreSQL and files: written and searched as Teleport does it, by boto3 and `psql`.
 
 use std::fmt::Write as _;
+use std::fs;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::LazyLock;
 
 use jiff::Timestamp;
@@ -116,18 +118,22 @@ pub fn item(event: &Value) -> Value {
 pub enum Kind {
     Dynamodb,
     Postgresql,
+    Files,
 }
 
 /// An audit log.
 pub enum Log {
     Dynamodb(&'static Dynamo),
     Postgresql(PgDb),
+    /// With the `data_dir`.
+    Files(tempfile::TempDir),
 }
 
 impl Log {
     /// Names a log whose table or database does not exist.
     pub fn absent(kind: Kind) -> Self {
         match kind {
+            Kind::Files => Self::Files(tempfile::tempdir().unwrap()),
             Kind::Dynamodb => Self::Dynamodb(simulated()),
             Kind::Postgresql => {
                 Self::Postgresql(PgDb { server: pg::secondary(), name: boto::name("audit_copy").replace('.', "_") })
@@ -137,6 +143,11 @@ impl Log {
 
     /// Creates an empty log as Teleport does.
     pub fn create(kind: Kind) -> Self {
+        if kind == Kind::Files {
+            let log = Self::absent(kind);
+            fs::create_dir_all(log.folder().join("server")).unwrap();
+            return log;
+        }
         if kind == Kind::Postgresql {
             let database = PgDb::empty(pg::primary(), "audit");
             database.run(SCHEMA);
@@ -161,6 +172,7 @@ impl Log {
     /// The value of `src:` or `dst:`.
     pub fn yaml(&self) -> String {
         match self {
+            Self::Files(dir) => format!("{{ type: files, data_dir: {:?}, layout: audit }}", dir.path()),
             Self::Dynamodb(server) => server.yaml(TABLE).replace(" }", ", layout: audit, stream_settle: 100ms }"),
             Self::Postgresql(db) => format!("{{ type: postgresql, conn_string: {:?}, layout: audit }}", db.url()),
         }
@@ -170,6 +182,30 @@ impl Log {
     pub fn pipeline(&self, sink: &Self) -> String {
         let name = boto::name("audit").replace('.', "_");
         format!("name: {name}\nsrc: {}\ndst: {}\nmanage: {{ stream: true }}\n", self.yaml(), sink.yaml())
+    }
+
+    /// The folder of a log in files.
+    pub fn folder(&self) -> PathBuf {
+        let Self::Files(dir) = self else { panic!("the log is not in files") };
+        dir.path().join("log")
+    }
+
+    /// Appends to the file that a server has written this many days before today.
+    pub fn append(&self, server: &str, days_ago: i64, text: &str) -> PathBuf {
+        let path = self.folder().join(format!("{server}/{}.00:00:00.log", date(*FIRST + (4 - days_ago) * DAY)));
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        let mut file = fs::File::options().append(true).create(true).open(&path).unwrap();
+        std::io::Write::write_all(&mut file, text.as_bytes()).map(|()| path).unwrap()
+    }
+
+    /// Returns the events in files that `is_wanted` accepts, without the field that Teleport ignores.
+    fn grep(&self, is_wanted: impl Fn(&Value) -> bool) -> Vec<Value> {
+        let event = |line: &String| {
+            let mut event: Value = serde_json::from_str(line).ok()?;
+            event.as_object_mut()?.remove("driftless");
+            Some(event)
+        };
+        self.dump().iter().filter_map(event).filter(is_wanted).collect()
     }
 
     /// Runs SQL in a PostgreSQL log.
@@ -188,6 +224,7 @@ impl Log {
     /// Writes events as Teleport does.
     pub fn emit(&self, events: &[Value]) {
         match self {
+            Self::Files(_) => events.iter().for_each(|event| drop(self.append("server", 0, &format!("{event}\n")))),
             Self::Dynamodb(server) => events.chunks(25).for_each(|part| {
                 let puts: Value = part.iter().map(|event| json!({"PutRequest": {"Item": item(event)}})).collect();
                 server.call("batch_write_item", &json!({"RequestItems": {TABLE: puts}}));
@@ -223,6 +260,18 @@ impl Log {
     /// Returns all rows or items, with every column or attribute, sorted.
     pub fn dump(&self) -> Vec<String> {
         let mut all: Vec<String> = match self {
+            Self::Files(_) => {
+                let entries =
+                    |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().map(|one| one.unwrap().path());
+                let files =
+                    entries(self.folder()).flat_map(entries).filter(|file| file.extension() == Some("log".as_ref()));
+                files
+                    .map(|file| fs::read_to_string(file).unwrap())
+                    .collect::<String>()
+                    .lines()
+                    .map(str::to_owned)
+                    .collect()
+            }
             Self::Dynamodb(server) => server.items(TABLE).iter().map(Value::to_string).collect(),
             Self::Postgresql(db) => db.run("select * from events").lines().map(str::to_owned).collect(),
         };
@@ -253,6 +302,10 @@ impl Log {
     /// Searches the events within whole `seconds`, of one type or of all.
     pub fn search(&self, seconds: &Range<i64>, kind: Option<&str>) -> Vec<Value> {
         let (from, to) = (seconds.start, seconds.end - 1);
+        if let Self::Files(_) = self {
+            return self
+                .grep(|one| seconds.contains(&time(one).as_second()) && kind.is_none_or(|kind| one["event"] == kind));
+        }
         if let Self::Postgresql(_) = self {
             let kind = kind.map(|kind| format!(" and event_type = any('{{{kind}}}')")).unwrap_or_default();
             return self.select(&format!("event_time between to_timestamp({from}) and to_timestamp({to}.9999){kind}"));
@@ -279,6 +332,7 @@ impl Log {
             Self::Postgresql(_) => {
                 self.select(&format!("session_id != '{NIL}' and session_id = '{}'", session_id(sid)))
             }
+            Self::Files(_) => self.grep(|event| event["sid"] == sid),
             Self::Dynamodb(_) => self.fields(
                 json!({"KeyConditionExpression": "SessionID = :id", "ExpressionAttributeValues": {":id": {"S": sid}}}),
             ),
@@ -320,14 +374,14 @@ impl Log {
     }
 
     /// Fails unless each event's retention began with the event, and lasts `days` where the log stores an expiry.
-    pub fn assert_retention(&self, days: i64) {
+    pub fn assert_retention(&self, days: Option<i64>) {
         let Self::Dynamodb(server) = self else {
             let late = "select count(*) from events where creation_time - event_time not between '-1s' and '0s'";
             return assert_eq!(self.sql(late), "0");
         };
         for item in server.items(TABLE) {
-            let [created, expires] = ["CreatedAt", "Expires"].map(|name| plain(&item[name]).as_i64().unwrap());
-            assert_eq!(expires - created, days * DAY);
+            let second = |name| plain(item.get(name)?).as_i64();
+            assert_eq!(second("Expires"), days.map(|days| second("CreatedAt").unwrap() + days * DAY));
         }
     }
 }

@@ -1,5 +1,5 @@
 """Stands in for the XML API of GCS, which no emulator at hand has. That API works like S3, so this proxy signs each
-request for an S3 server, and translates the one condition that driftless uses.
+request for an S3 server, and translates metadata and the one condition that driftless uses.
 
 Arguments: the proxy's port, the S3 server's port, and the server's secret key.
 """
@@ -19,7 +19,8 @@ class Proxy(http.server.BaseHTTPRequestHandler):
     def forward(self):
         path, mark, query = self.path.partition("?")
         path = quote(unquote(path)) + mark + query
-        headers = {name: self.headers[name] for name in ["range", "if-match"] if name in self.headers}
+        headers = {name.replace("x-goog-", "x-amz-"): value for name, value in self.headers.items()
+                   if name.startswith(("range", "if-match", "content-", "cache-control", "x-goog-meta-"))}
         if self.headers["x-goog-if-generation-match"] == "0":
             headers["if-none-match"] = "*"
         body = self.rfile.read(int(self.headers.get("content-length", 0)))
@@ -30,7 +31,7 @@ class Proxy(http.server.BaseHTTPRequestHandler):
         answer = server.getresponse()
         self.send_response_only(answer.status)
         for name, value in answer.getheaders():
-            self.send_header(name, value)
+            self.send_header(name.lower().replace("x-amz-meta-", "x-goog-meta-"), value)
         self.end_headers()
         self.wfile.write(answer.read())
 

@@ -65,6 +65,16 @@ pub fn assert_same(one: &str, other: &str) {
     rclone(&["check", "--download", "--checkers", "16", one, other]);
 }
 
+/// Starts `odd_bucket.py`, which ends with this thread. Returns its URIs as a bucket of S3 and of GCS.
+#[allow(clippy::zombie_processes)] // Nothing is left to wait for it.
+pub fn odd_bucket(objects: &Value) -> [String; 2] {
+    let (port, mut server) = (crate::port::free(), Command::new("setpriv"));
+    server.args(["--pdeathsig=KILL", crate::dynamodb::python(), "-c", include_str!("odd_bucket.py")]);
+    server.args([port.to_string(), objects.to_string()]).spawn().unwrap();
+    until("the odd bucket listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
+    ["s3", "gs"].map(|scheme| format!("{scheme}://odd?region=us-east-1&endpoint=http://127.0.0.1:{port}"))
+}
+
 fn serve(folder: &Path, port: u16, region: &str) -> Child {
     let module = include_str!("../fixtures/s3/go.mod");
     let version = module.lines().find_map(|line| line.strip_prefix("require github.com/versity/versitygw v")).unwrap();

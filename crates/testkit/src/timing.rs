@@ -38,6 +38,7 @@ pub fn timing() -> Timing {
         quiet: millis(100),
         first_verify,
         backup: millis(500),
+        listing: millis(2_000),
     };
     let limits = Limits {
         // A process that follows a dead owner sits these two out, so they cannot be long. A live owner shows itself

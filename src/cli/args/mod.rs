@@ -49,10 +49,11 @@ Examples:
       --to-audit postgresql://teleport@db-2/teleport_audit -o clone.yaml";
 
 /// Each feature, and whether this build has it.
-const FEATURES: [(&str, bool); 7] = [
+const FEATURES: [(&str, bool); 8] = [
     ("buckets", cfg!(feature = "buckets")),
     ("dynamodb", cfg!(feature = "dynamodb")),
     ("etcd", cfg!(feature = "etcd")),
+    ("files", cfg!(feature = "files")),
     ("firestore", cfg!(feature = "firestore")),
     ("kafka", cfg!(feature = "kafka")),
     ("postgresql", cfg!(feature = "postgresql")),
@@ -353,7 +354,7 @@ pub(crate) struct Replay {
     /// Which history.
     #[command(flatten)]
     pub archive: ArchiveArgs,
-    /// Write here instead of `dst`: sqlite:///DIR, postgresql://…, dynamodb://TABLE?region=… or etcd://HOST,HOST/PREFIX
+    /// Write here instead of `dst`: sqlite:///DIR, postgresql://…, dynamodb://TABLE?region=…, firestore://… or etcd://…
     #[arg(long, value_name = "URI")]
     pub to: Option<String>,
     /// Begin with the first change after this time or position
@@ -388,7 +389,7 @@ pub(crate) struct Restore {
     /// Which history.
     #[command(flatten)]
     pub archive: ArchiveArgs,
-    /// Write here instead of `dst`: sqlite:///DIR, postgresql://…, dynamodb://TABLE?region=… or etcd://HOST,HOST/PREFIX
+    /// Write here instead of `dst`: sqlite:///DIR, postgresql://…, dynamodb://TABLE?region=…, firestore://… or etcd://…
     #[arg(long, value_name = "URI")]
     pub to: Option<String>,
     /// The time or position to restore, or `end`; for a backup by default its end, or the moment before a disaster

@@ -1,102 +1,81 @@
-//! A queue of the session recordings that still have to be copied. An audit event *announces* each new recording.
+//! The sessions whose recordings an audit event has *announced*: they were uploaded, or soon will be.
 //!
-//! The queue is only in memory. After a restart, or if it overflows, a full listing finds the missed recordings.
+//! The queue is only in memory. After a restart, or if it overflows, the next listing finds the recordings.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeSet, BinaryHeap};
-use std::time::Duration;
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
 
-use driftless_core::backoff;
-use driftless_core::model::Micros;
-use driftless_core::timing::wall_clock;
 use driftless_objects::layout::is_session;
-use parking_lot::{Mutex, MutexGuard};
-use tokio::time::Instant;
+use parking_lot::Mutex;
 
-/// The pauses before a session is checked again. Teleport writes thumbnails and summaries after the announcement.
-const RECHECKS: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(600)];
-/// LIMIT: entries in the queue, 3 MB in all. Once the queue is half full, it schedules no more [`RECHECKS`].
-const CAPACITY: usize = 20_000;
+/// The pauses before a session with a recording is looked at again. Teleport writes thumbnails and summaries later.
+const RECHECKS: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(120)];
+/// LIMIT: how long a recording is awaited. Some sessions have none.
+const PATIENCE: Duration = Duration::from_secs(3_600);
+/// LIMIT: sessions in the queue. Each awaited one costs three requests a minute.
+const CAPACITY: usize = 2_000;
 
-/// A scheduled task: list the objects of one recorded session, and copy those that the destination lacks.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Check {
-    due: Instant,
-    /// The session's id.
-    pub(super) session: String,
-    /// When the announcement arrived.
-    announced: Micros,
-    /// How many checks of this session have succeeded so far.
-    round: usize,
-    /// Number of failures in a row.
-    pub(super) failures: u32,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Progress {
+    /// No look has succeeded since the announcement.
+    Open,
+    /// The source has no recording yet.
+    Awaited,
+    Copied,
 }
 
-/// The queue of announced recordings that one pipeline still has to copy.
+#[derive(Debug)]
+struct Session {
+    announced: Instant,
+    /// `None` during a look.
+    due: Option<Instant>,
+    progress: Progress,
+    rechecks: usize,
+}
+
+/// The announced sessions of one pipeline, by id.
 #[derive(Debug, Default)]
-pub(crate) struct Announcements(Mutex<Queue>);
-
-#[derive(Debug, Default)]
-struct Queue {
-    checks: BinaryHeap<Reverse<Check>>,
-    /// The time and session id of each announced recording that is not copied yet, the oldest first.
-    open: BTreeSet<(Micros, String)>,
-    /// Number of announcements that were dropped because the queue was full.
-    dropped: u64,
-}
-
-/// The announced recordings that are not copied yet.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Backlog {
-    /// Number of announced recordings that are not copied yet.
-    pub(super) open: u64,
-    /// When the oldest recording in the backlog was announced.
-    pub(super) oldest: Option<Micros>,
-    /// Number of announcements that were dropped since the start.
-    pub(super) dropped: u64,
-}
+pub(crate) struct Announcements(Mutex<HashMap<String, Session>>);
 
 impl Announcements {
-    fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.0.lock()
-    }
-
-    /// Adds the recording of a session. Ignores `session` if it is not a valid session id.
-    pub(crate) fn announce(&self, session: &str) {
-        let (mut queue, announced) = (self.lock(), wall_clock());
-        if queue.checks.len() >= CAPACITY {
-            queue.dropped += 1;
-        } else if is_session(session) {
-            let session = session.to_owned();
-            queue.open.insert((announced, session.clone()));
-            queue.checks.push(Reverse(Check { due: Instant::now(), session, announced, round: 0, failures: 0 }));
+    /// Makes a look at a session due, unless `id` is no valid id. A full queue forgets its oldest session.
+    pub(crate) fn announce(&self, id: &str, now: Instant) {
+        let mut sessions = self.0.lock();
+        let session = Session { announced: now, due: Some(now), progress: Progress::Open, rechecks: 0 };
+        sessions.extend(is_session(id).then(|| (id.to_owned(), session)));
+        if sessions.len() > CAPACITY {
+            let oldest = sessions.iter().min_by_key(|(_, one)| (one.progress != Progress::Copied, one.announced));
+            oldest.map(|(id, _)| id.clone()).and_then(|id| sessions.remove(&id));
         }
     }
 
-    /// Takes the next check that is due. Pass it to [`Announcements::finish`] afterwards.
-    pub(super) fn take(&self) -> Option<Check> {
-        let mut queue = self.lock();
-        queue.checks.peek().filter(|Reverse(check)| check.due <= Instant::now())?;
-        queue.checks.pop().map(|Reverse(check)| check)
+    /// Takes the session whose look is most urgent, if one is due. Pass it to [`Announcements::finish`] afterwards.
+    pub(super) fn take(&self, now: Instant) -> Option<String> {
+        let mut sessions = self.0.lock();
+        let due = sessions.iter_mut().filter(|(_, one)| one.due.is_some_and(|due| due <= now));
+        let (id, session) = due.min_by_key(|(_, one)| (one.progress != Progress::Open, one.due))?;
+        session.due = None;
+        Some(id.clone())
     }
 
-    /// Schedules the next check of a session, or a retry.
-    pub(super) fn finish(&self, check: Check, has_succeeded: bool) {
-        let mut queue = self.lock();
-        let (pause, round, failures) = if has_succeeded {
-            queue.open.remove(&(check.announced, check.session.clone()));
-            let Some(pause) = RECHECKS.get(check.round).filter(|_| queue.checks.len() < CAPACITY / 2) else { return };
-            (*pause, check.round + 1, 0)
-        } else {
-            let pause = backoff::pause(Duration::from_secs(1), Duration::from_secs(60), check.failures);
-            (pause, check.round, check.failures.saturating_add(1))
+    /// Schedules the next look. Until the recording is copied, that comes within `longest`.
+    pub(super) fn finish(&self, id: &str, progress: Progress, longest: Duration, now: Instant) {
+        let mut sessions = self.0.lock();
+        // It may have been announced again meanwhile.
+        let Some(session) = sessions.get_mut(id).filter(|session| session.due.is_none()) else { return };
+        let pause = match (progress, now - session.announced) {
+            (Progress::Copied, _) => RECHECKS.get(session.rechecks).copied(),
+            (_, waited) => (waited < PATIENCE).then(|| waited.clamp(longest / 20, longest)),
         };
-        queue.checks.push(Reverse(Check { due: Instant::now() + pause, round, failures, ..check }));
+        session.rechecks += usize::from(progress == Progress::Copied);
+        (session.progress, session.due) = (progress, pause.map(|pause| now + pause));
+        if pause.is_none() {
+            sessions.remove(id);
+        }
     }
 
-    pub(super) fn backlog(&self) -> Backlog {
-        let queue = self.lock();
-        Backlog { open: queue.open.len() as u64, oldest: queue.open.first().map(|(at, _)| *at), dropped: queue.dropped }
+    pub(super) fn count(&self, progress: Progress) -> u64 {
+        self.0.lock().values().filter(|session| session.progress == progress).count() as u64
     }
 }
 
@@ -105,15 +84,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn announcement_stays_open_until_a_look_succeeds() {
-        let queue = Announcements::default();
-        ["", "../../etc/passwd/0123", "0b5d3c9e-1f44-4a8e"].iter().for_each(|session| queue.announce(session));
-        let check = queue.take().unwrap();
-        queue.finish(check.clone(), false);
-        assert_eq!((queue.backlog().open, queue.take()), (1, None), "the retry comes after a pause");
-        queue.finish(check, true);
-        assert_eq!((queue.backlog().open, queue.backlog().dropped), (0, 0));
-        (0..CAPACITY).for_each(|n| queue.announce(&format!("{n:016}")));
-        assert_eq!(queue.backlog().dropped, 2);
+    fn a_recording_is_awaited_for_an_hour_without_a_long_pause() {
+        let (queue, begun, mut looks) = (Announcements::default(), Instant::now(), Vec::new());
+        ["", "../../etc/passwd/0123", "0b5d3c9e-1f44-4a8e"].iter().for_each(|session| queue.announce(session, begun));
+        assert_eq!(queue.count(Progress::Open), 1);
+        for (second, now) in (0..4_000).map(|second| (second, begun + Duration::from_secs(second))) {
+            if let Some(id) = queue.take(now) {
+                queue.finish(&id, Progress::Awaited, Duration::from_secs(20), now);
+                looks.push(second);
+            }
+        }
+        assert!(looks.windows(2).all(|pair| pair[1] - pair[0] <= 20));
+        assert_eq!((looks.len(), looks.last(), queue.count(Progress::Awaited)), (186, Some(&3_612), 0));
     }
 }

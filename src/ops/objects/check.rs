@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Finding, Level};
+use driftless_objects::judge::Task;
 use driftless_objects::layout::Layout;
 use driftless_objects::pass::Tally;
 use driftless_objects::settings::{Location, Settings};
-use driftless_objects::store::Object;
+use driftless_objects::store::find;
 use driftless_objects::transfer::requests;
-use futures_util::TryStreamExt as _;
 
 #[cfg(feature = "buckets")]
 use crate::config::ObjectPipeline;
-use crate::ops::objects::{ObjectRoute, difference};
+use crate::ops::objects::{ObjectRoute, warnings};
 
 /// LIMIT: how long `check` counts objects. In that time S3 lists about 100 000.
 const COUNTING: Duration = Duration::from_secs(30);
@@ -61,30 +61,13 @@ pub(crate) async fn check(route: &ObjectRoute) -> Vec<(&'static str, Finding)> {
 
 /// Counts the objects that a copy would transfer. Reads one byte of the source, to test the permission.
 async fn cost(route: &ObjectRoute) -> Result<Vec<Finding>> {
-    let (copier, mut tally, mut sent) = (&route.copier, Tally::default(), 0);
-    let (mut pairs, mut sample) = (route.pairs().await?, None::<Object>);
-    let counting = async {
-        while let Some((object, copy)) = pairs.try_next().await? {
-            // Log files grow, so their sizes may differ.
-            let copy = match copier.layout {
-                Layout::AuditLog => copy.filter(|copy| copy.size >= object.size).map(|_| object.clone()),
-                _ => copy,
-            };
-            if tally.needs_copy(&object, copy.as_ref()) {
-                tally.missing.add(&object);
-                sent += requests(object.size);
-                sample.get_or_insert(object);
-            }
-        }
-        Ok::<_, Error>(())
-    };
+    let (copier, mut tally) = (&route.copier, Tally::default());
+    let counting = route.pass(Task { writes: false, contents: false }, &mut tally, &|_| {});
     let is_counted = tokio::time::timeout(COUNTING, counting).await.ok().transpose()?.is_some();
-    if is_counted {
-        route.refuse_emptied(&tally).await?;
-    }
     // This only tests access, so ignore a transient error, as from a file that changes during the read.
-    if let Some(object) = sample.filter(|object| object.size > 0)
-        && let Err(error) = copier.source.read(&object, 0..1).await
+    if let Some(name) = tally.missing.names.first()
+        && let Some(object) = find(&*copier.source, name).await?
+        && let Err(error) = copier.source.open(&object, object.size.min(1)).await
         && !error.fault().is_transient()
     {
         return Err(error);
@@ -99,10 +82,11 @@ async fn cost(route: &ObjectRoute) -> Result<Vec<Finding>> {
     let buckets =
         [&route.pipeline.src, &route.pipeline.dst].map(|side| u64::from(!matches!(side.location, Location::Folder(_))));
     if let buckets @ 1.. = buckets[0] + buckets[1] {
-        let (copy, listing) = (sent * buckets / 2, listed.objects.div_ceil(PAGE).max(1) * buckets);
+        let (copy, listing) =
+            (requests(missing.objects, missing.bytes) * buckets, listed.objects.div_ceil(PAGE).max(1) * buckets);
         what += &format!("; their copy takes about {copy} requests, and each full listing {listing}");
     }
-    let warnings = route.warnings(&tally).into_iter().chain(difference(&tally)).map(|what| Finding::warning(what, ""));
+    let warnings = warnings(&tally).into_iter().map(|what| Finding::warning(what, ""));
     let is_empty = is_counted && listed.objects == 0 && copier.layout != Layout::Raw;
     let counts = match is_empty {
         true => Finding::warning("the source has no objects", "unless the cluster is new, check `uri` and `layout`"),

@@ -12,24 +12,24 @@ mod schedule;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
+use driftless_core::model::Micros;
 use driftless_core::telemetry::names;
 use driftless_core::timing::Timing;
-use driftless_engine::status::{StatusHandle, Walk};
-use driftless_objects::compare::{Pair, pairs};
-use driftless_objects::folder::Folder;
+use driftless_engine::status::{ObjectStatus, StatusHandle, Walk};
+use driftless_objects as objects;
+use driftless_objects::judge::Task;
 use driftless_objects::layout::Layout;
-use driftless_objects::log::Logs;
 use driftless_objects::pass::{Tally, pass};
-use driftless_objects::settings::Location;
-use driftless_objects::store::Object;
+use driftless_objects::store::{Object, Obstacle};
 use driftless_objects::transfer::{Budget, Copier};
-use driftless_objects::{self as objects, log};
 use futures_util::TryStreamExt as _;
-use futures_util::stream::{self, BoxStream};
 use metrics::counter;
 
 use crate::config::{Config, ObjectPipeline};
 use crate::ops::local::Local;
+
+/// The local file with the [`ObjectStatus`] of the last listing.
+const LISTED: &str = "listed";
 
 /// Both sides of a pipeline that copies objects.
 pub(crate) struct ObjectRoute {
@@ -40,10 +40,6 @@ pub(crate) struct ObjectRoute {
     /// The pipeline's status.
     pub status: StatusHandle,
     copier: Arc<Copier>,
-    /// The audit log files of the source and the destination. `None` if the pipeline copies other objects.
-    logs: Option<tokio::sync::Mutex<Logs>>,
-    /// Called with the session id whenever an event in a copied audit log file announces a new recording.
-    pub announce: Arc<dyn Fn(&str) + Send + Sync>,
     /// The periods, and the limits for an answer.
     pub timing: Timing,
 }
@@ -68,18 +64,11 @@ impl ObjectRoute {
             parallel: pipeline.parallel,
             budget: Budget::new(pipeline.memory, pipeline.max_rate),
             uploads: local.file("uploads"),
-            created: Box::new(move |object: &Object| count(&counted.0, &counted.1, 1, object.size)),
+            created: Box::new(move |object: &Object| count(&counted.0, &counted.1, object.size)),
             busy: Default::default(),
+            verdicts: Default::default(),
         });
-        let timing = config.timing;
-        let folder = |path| Folder::new(path, layout, timing.periods.settle);
-        let logs = match (layout, &pipeline.src.location, &pipeline.dst.location) {
-            (Layout::AuditLog, Location::Folder(from), Location::Folder(to)) => {
-                Some(Logs::new(folder(from), folder(to)).into())
-            }
-            _ => None,
-        };
-        Ok(Self { pipeline: pipeline.clone(), local, status, copier, logs, announce: Arc::new(|_| {}), timing })
+        Ok(Self { pipeline: pipeline.clone(), local, status, copier, timing: config.timing })
     }
 
     /// Returns the names of the source and the destination.
@@ -103,7 +92,7 @@ impl ObjectRoute {
         check::refuse_sides(self).await?;
         self.copier.sink.make().await?;
         if !self.has_same_sides() {
-            self.local.forget_complete();
+            self.local.write(LISTED, "");
             self.local.save_cursor("");
             drop(std::fs::remove_dir_all(&self.copier.uploads));
             self.local.save_sides(&self.sides_text());
@@ -111,23 +100,15 @@ impl ObjectRoute {
         Ok(())
     }
 
-    /// Copies the missing objects whose names sort after `tally.done`; see [`pass`].
-    async fn pass(&self, tally: &mut Tally, progress: &(dyn Fn(&Tally) + Sync)) -> Result<()> {
+    /// Does `task` for the objects whose names sort after `tally.done`; see [`pass`].
+    async fn pass(&self, task: Task, tally: &mut Tally, progress: &(dyn Fn(&Tally) + Sync)) -> Result<()> {
         let is_full = tally.done.is_empty();
-        let appended = |lines: &[u8]| {
-            let events = lines.iter().filter(|byte| **byte == b'\n').count();
-            count(&self.pipeline.name, &self.status, events as u64, lines.len() as u64);
-            log::announced(lines).iter().for_each(|session| (self.announce)(session));
-        };
         let progress = |tally: &Tally| {
             let walk = Walk { rows: tally.listed.objects, bytes: tally.listed.bytes, ..Walk::default() };
             self.status.update(|status| status.walk = walk);
             progress(tally);
         };
-        match &self.logs {
-            Some(logs) => logs.lock().await.pass(tally, &appended).await?,
-            None => pass(&self.copier, "", tally, &progress).await?,
-        }
+        pass(&self.copier, task, "", tally, &progress).await?;
         if is_full { self.refuse_emptied(tally).await } else { Ok(()) }
     }
 
@@ -144,30 +125,57 @@ impl ObjectRoute {
         Ok(())
     }
 
-    /// Returns a stream of the source's objects with their copies. The destination need not exist.
-    async fn pairs(&self) -> Result<BoxStream<'_, Result<Pair>>> {
-        let Copier { layout, source, sink, .. } = &*self.copier;
-        let copies = if sink.exists().await? { sink.list("", "") } else { Box::pin(stream::empty()) };
-        Ok(pairs(*layout, source.list("", ""), copies))
+    /// Returns what the last listing on this machine has found.
+    fn listed(&self) -> ObjectStatus {
+        let saved = self.local.read(LISTED).filter(|_| self.has_same_sides());
+        saved.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default()
     }
 
-    /// Returns warnings about objects that were left out of the copy, or that were rewritten at the source.
-    fn warnings(&self, tally: &Tally) -> Vec<String> {
-        let rewritten = match self.logs {
-            Some(_) => "log files have diverged from their copies, so each is now copied to a file ending in `.fork-N`",
-            None => "objects have later versions at the source, which may be forged; only the oldest is copied",
-        };
-        let left_out = "objects are left out, because they are archived, are links, or have unusable names";
-        let all = [(&tally.left_out, left_out), (&tally.rewritten, rewritten)];
-        let named = all.iter().filter(|(count, _)| count.objects > 0);
-        named.map(|(count, what)| format!("{} {what}: {}", count.objects, count.examples())).collect()
+    /// Updates and saves `known` after a listing that has begun at `begun`, and has copied what it could.
+    fn note_listing(&self, known: &mut ObjectStatus, begun: Micros, tally: &Tally, is_full: bool) {
+        if tally.failed.objects == 0 {
+            known.listed = jiff::Timestamp::from_microsecond(begun).ok();
+        }
+        let left_out = tally.uncopied().0 + tally.different.objects;
+        if is_full || left_out > known.left_out {
+            (known.left_out, known.warnings) = (left_out, warnings(tally));
+        }
+        self.save(known);
+    }
+
+    fn save(&self, known: &ObjectStatus) {
+        self.local.write(LISTED, &serde_json::json!(known).to_string());
     }
 }
 
-/// Counts objects, or lines of a log, that have arrived in the destination.
-fn count(id: &str, status: &StatusHandle, changes: u64, bytes: u64) {
-    status.update(|status| status.changes += changes);
-    counter!(names::CHANGES, "pipeline" => id.to_owned()).increment(changes);
+/// Returns one sentence for each reason why objects are not in the replica as the source shows them.
+fn warnings(tally: &Tally) -> Vec<String> {
+    let left_out = tally.left_out.iter().map(|(obstacle, count)| (count, format!("are left out, because {obstacle}")));
+    let others = [
+        (&tally.rewritten, "have later versions at the source, which may be forged; only the oldest is copied".into()),
+        (&tally.uncompared, "were compared only by size, because a side cannot read them".into()),
+    ];
+    let failed = tally.error.iter().map(|error| (&tally.failed, format!("have failed ({error})")));
+    let named = left_out.chain(others).chain(failed).filter(|(count, _)| count.objects > 0);
+    named
+        .map(|(count, what)| format!("{} objects {what}: {}", count.objects, count.examples()))
+        .chain(difference(tally))
+        .collect()
+}
+
+/// Returns what an operator must solve.
+fn problem(tally: &Tally) -> Option<String> {
+    difference(tally).or_else(|| {
+        let denied = tally.left_out.get(&Obstacle::Denied)?;
+        let advice = "allow it, also for their KMS keys; for AWS, `driftless check --print-iam` prints the policy";
+        Some(format!("driftless may not read {} objects: {}; {advice}", denied.objects, denied.examples()))
+    })
+}
+
+/// Counts an object that has arrived in the destination.
+fn count(id: &str, status: &StatusHandle, bytes: u64) {
+    status.update(|status| status.changes += 1);
+    counter!(names::CHANGES, "pipeline" => id.to_owned()).increment(1);
     counter!(names::BYTES, "pipeline" => id.to_owned()).increment(bytes);
 }
 
@@ -176,7 +184,7 @@ fn difference(tally: &Tally) -> Option<String> {
     let (count, examples) = (tally.different.objects, tally.different.examples());
     (count > 0).then(|| {
         format!(
-            "{count} objects differ from their copies, and driftless never replaces a copy: {examples}; if a copy is \
+            "{count} objects differ from their copies, and driftless never replaces such a copy: {examples}; if a copy is \
              wrong, move it and all its versions elsewhere, and run `driftless verify --repair`"
         )
     })

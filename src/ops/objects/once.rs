@@ -1,45 +1,42 @@
 //! `clone`, `verify`, `status` and `promote` for objects.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::time;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_engine::reason::Reason;
-use driftless_engine::status::Phase;
+use driftless_engine::status::{ObjectStatus, Phase};
+use driftless_objects::judge::Task;
 use driftless_objects::layout::Layout;
 use driftless_objects::pass::Tally;
-use driftless_objects::store::{Object, find};
-use futures_util::TryStreamExt as _;
+use jiff::Timestamp;
 
 use crate::ops::control::{self, Process, Request};
 use crate::ops::objects::run::frontier;
-use crate::ops::objects::{ObjectRoute, check, difference};
+use crate::ops::objects::{ObjectRoute, check, problem, warnings};
 use crate::ops::outcome::{Copied, Verified};
 use crate::ops::owner;
 use crate::ops::promote::{self, Receipt, Source};
 use crate::ops::view::{State, View, positions};
 
-/// LIMIT: how long `verify` waits for a running pipeline to append the newest lines of a log file.
-const LOG_LAG: Duration = Duration::from_secs(5);
-
 /// Copies all missing objects. The caller must own the pipeline.
-async fn copy_all(route: &ObjectRoute, tally: &mut Tally) -> Result<()> {
+async fn copy_all(route: &ObjectRoute, task: Task, tally: &mut Tally, known: &mut ObjectStatus) -> Result<()> {
     let begun = wall_clock();
     waiting("the source and the destination to answer", route.connect()).await?;
     route.status.update(|status| status.phase = Phase::Snapshot);
-    route.pass(tally, &|_| {}).await?;
-    route.local.save_complete(begun);
+    route.pass(task, tally, &|_| {}).await?;
+    route.note_listing(known, begun, tally, true);
     route.local.save_cursor("");
     Ok(())
 }
 
 /// Copies all missing objects, unless another process runs the pipeline.
-async fn copy_alone(route: &ObjectRoute) -> Result<Tally> {
+async fn copy_alone(route: &ObjectRoute, task: Task) -> Result<Tally> {
     let _ownership = owner::acquire_or_fail(&route.local, &format!("copy {}", route.pipeline.name))?;
     let mut tally = Tally::default();
-    copy_all(route, &mut tally).await.map(|()| tally)
+    copy_all(route, task, &mut tally, &mut route.listed()).await.map(|()| tally)
 }
 
 /// Runs `clone`: copies all missing objects.
@@ -48,18 +45,19 @@ async fn copy_alone(route: &ObjectRoute) -> Result<Tally> {
 /// If an object could not be copied, or differs from its copy. All other objects are still copied.
 pub(crate) async fn copy(route: &ObjectRoute) -> Result<Copied> {
     let (name, begun) = (route.pipeline.name.clone(), Instant::now());
-    let tally = copy_alone(route).await?;
-    route.warnings(&tally).iter().for_each(|warning| tracing::warn!(pipeline = name, "{warning}"));
-    if let Some(difference) = difference(&tally) {
-        return Err(Error::rejected(format!("cannot copy {name}: {difference}")));
+    let tally = copy_alone(route, Task::COPY).await?;
+    warnings(&tally).iter().for_each(|warning| tracing::warn!(pipeline = name, "{warning}"));
+    let ((left_out, left_out_bytes), problem) = (tally.uncopied(), problem(&tally));
+    if let Some(error) = tally.error.or(problem.map(|what| Error::rejected(format!("cannot copy {name}: {what}")))) {
+        return Err(error);
     }
     Ok(Copied {
         name,
-        items: tally.listed.objects - tally.left_out.objects,
-        written: tally.missing.objects,
-        bytes: tally.listed.bytes - tally.left_out.bytes,
+        items: tally.listed.objects - left_out,
+        written: tally.missing.objects + tally.outdated.objects,
+        bytes: tally.listed.bytes - left_out_bytes,
         seconds: begun.elapsed().as_secs_f64(),
-        skipped_unstorable: tally.left_out.objects,
+        skipped_unstorable: left_out,
         ..Copied::default()
     })
 }
@@ -74,71 +72,33 @@ pub(crate) async fn verify(route: &ObjectRoute, repair: bool, contents: bool) ->
     let live = matches!(control::status(&route.local, route.timing.limits.status).await?, Process::Answers(_));
     check::refuse_sides(route).await?;
     if repair && !live {
-        repaired = copy_alone(route).await?;
-    } else if repair && route.logs.is_none() {
-        // Two passes at once do no harm. Only the running pipeline may append to log files.
-        route.pass(&mut repaired, &|_| {}).await?;
+        repaired = copy_alone(route, Task { writes: true, contents }).await?;
+    } else if repair {
+        // Two passes at once do no harm.
+        route.pass(Task { writes: true, contents }, &mut repaired, &|_| {}).await?;
         control::ask(&route.local, Request::Repair, route.timing.limits.answer).await?;
     }
-    match &route.logs {
-        Some(logs) => logs.lock().await.compare(if live { LOG_LAG } else { Duration::ZERO }, &mut tally).await?,
-        None => waiting("the comparison of all objects", compare(route, contents, &mut tally)).await?,
-    }
-    route.refuse_emptied(&tally).await?;
-    let mut unseen = route.warnings(&tally);
-    unseen.extend(difference(&tally));
-    if !contents && route.logs.is_none() {
+    waiting("the comparison of all objects", route.pass(Task { writes: false, contents }, &mut tally, &|_| {})).await?;
+    let mut unseen = warnings(&tally);
+    unseen.extend(repaired.error.map(|error| format!("{} repairs have failed: {error}", repaired.failed.objects)));
+    if !contents {
         unseen.push("only names and sizes were compared; `--contents` reads all bytes of both sides".to_owned());
     }
-    let verified = Verified {
+    let kinds = [("different", &tally.different), ("different", &tally.outdated), ("missing", &tally.missing)];
+    Ok(Verified {
         name: route.pipeline.name.clone(),
-        equal: tally.missing.objects + tally.different.objects == 0,
+        equal: kinds.iter().all(|(_, count)| count.objects == 0) && tally.error.is_none() && problem(&tally).is_none(),
         live,
         compared: tally.listed.objects,
         missing: tally.missing.objects,
-        different: tally.different.objects,
-        repaired: repaired.missing.objects,
-        left_out: tally.left_out.objects,
+        different: tally.different.objects + tally.outdated.objects,
+        repaired: repaired.missing.objects + repaired.outdated.objects,
+        left_out: tally.uncopied().0,
         unseen,
+        samples: kinds.iter().flat_map(|(kind, count)| count.names.iter().map(|name| (*kind, name.clone()))).collect(),
         seconds: begun.elapsed().as_secs_f64(),
         ..Verified::default()
-    };
-    let different = tally.different.names.into_iter().map(|name| ("different", name));
-    Ok(Verified {
-        samples: different.chain(tally.missing.names.into_iter().map(|name| ("missing", name))).collect(),
-        ..verified
     })
-}
-
-async fn compare(route: &ObjectRoute, contents: bool, tally: &mut Tally) -> Result<()> {
-    let copier = &*route.copier;
-    let compared = |(object, copy): (Object, Option<Object>)| async move {
-        let is_equal = match &copy {
-            Some(copy) if contents && copy.size == object.size && !copy.is_unreadable && !object.is_unreadable => {
-                copier.is_equal(&object, copy).await?
-            }
-            _ => true,
-        };
-        Ok((object, copy, is_equal))
-    };
-    let pairs = route.pairs().await?;
-    let (mut pairs, mut missing) = (pairs.map_ok(compared).try_buffer_unordered(copier.parallel), Vec::new());
-    while let Some((object, copy, is_equal)) = pairs.try_next().await? {
-        match tally.needs_copy(&object, copy.as_ref()) {
-            true if missing.len() < copier.parallel => missing.push(object),
-            true => tally.missing.add(&object),
-            false if !is_equal => tally.different.add(&object),
-            false => {}
-        }
-    }
-    // A few missing objects may be new ones, which a running pipeline has copied by now.
-    let should_recheck = tally.missing.objects == 0 && !missing.is_empty() && copier.sink.exists().await?;
-    for object in missing {
-        if !should_recheck || find(&*copier.sink, &object.name).await?.is_none() {
-            tally.missing.add(&object);
-        }
-    }
-    Ok(())
 }
 
 /// Returns the status that the running process reports. If no process runs, derives the status from the local state.
@@ -151,14 +111,21 @@ pub(crate) async fn status(route: &ObjectRoute) -> Result<View> {
         Process::Unresponsive => (State::Unresponsive, Reason::Unresponsive),
         Process::Absent => (State::Stopped, Reason::NoProcess),
     };
-    let complete = route.local.complete().filter(|_| route.has_same_sides());
+    let known = route.listed();
+    let complete = known.listed.map(Timestamp::as_microsecond);
     let reasons = [
         Some(reason),
         complete.is_none().then_some(Reason::NeverCompleted),
         route.local.end_reason().map(Reason::Ended),
     ];
     let view = View::new(&route.pipeline.name, state, reasons.into_iter().flatten());
-    Ok(View { was_consistent: complete.is_some(), frontier: positions(&frontier(complete)), ..view })
+    Ok(View {
+        was_consistent: complete.is_some(),
+        frontier: positions(&frontier(complete)),
+        left_out: known.left_out,
+        objects: Some(known),
+        ..view
+    })
 }
 
 /// Asks both sides whether `promote` can copy the last objects.
@@ -184,27 +151,32 @@ pub(crate) async fn promote(route: &ObjectRoute, answer: &Result<()>, is_used: b
         ..Receipt::default()
     };
     let ownership = if dry_run { None } else { Some(promote::own(&route.local, &route.timing.limits).await) };
-    let (mut tally, mut is_whole) = (Tally::default(), false);
+    let (mut tally, mut known, mut is_whole) = (Tally::default(), route.listed(), false);
     match (answer, ownership) {
         (Err(error), _) => (receipt.source, receipt.source_detail) = (Source::Silent, Some(error.to_string())),
         (Ok(()), None) => {}
         (Ok(()), Some(Ok(_))) if !is_used => {}
         (Ok(()), Some(Err(error))) => receipt.warnings.push(error.to_string()),
         (Ok(()), Some(Ok(_ownership))) => {
-            match tokio::time::timeout(route.timing.limits.last_pass, copy_all(route, &mut tally)).await {
+            let copy = copy_all(route, Task::COPY, &mut tally, &mut known);
+            match tokio::time::timeout(route.timing.limits.last_pass, copy).await {
                 Ok(Err(error)) => receipt.warnings.push(error.to_string()),
                 copied => is_whole = copied.is_ok(),
             }
         }
     }
-    let complete = route.local.complete().filter(|_| route.has_same_sides());
-    let age = |complete| if is_whole { 0.0 } else { (wall_clock() - complete) as f64 / 1e6 };
+    let complete = known.listed.map(Timestamp::as_microsecond);
+    let age = |complete| if is_whole && tally.error.is_none() { 0.0 } else { (wall_clock() - complete) as f64 / 1e6 };
     (receipt.last_change, receipt.data_at_risk_seconds) = (complete.map(time), complete.map(age));
     receipt.objects = Some(promote::Objects {
         uri: route.pipeline.dst.uri.clone(),
-        count: is_whole.then(|| tally.listed.objects - tally.left_out.objects - tally.different.objects),
+        count: is_whole.then(|| tally.listed.objects - known.left_out),
+        left_out: known.left_out,
     });
-    receipt.warnings.extend(route.warnings(&tally).into_iter().chain(difference(&tally)));
+    receipt.warnings.extend(known.warnings);
+    receipt.warnings.extend((known.awaited > 0).then(|| {
+        format!("when `run` last looked, {} sessions had ended whose recordings were not uploaded yet", known.awaited)
+    }));
     if !is_whole && route.copier.layout == Layout::Athena {
         let what = "the replica may lack files written in the last hour for days before yesterday";
         receipt.warnings.push(what.to_owned());

@@ -13,20 +13,22 @@ use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_engine::reason::Reason;
 use driftless_engine::report::{self, Gauges};
-use driftless_engine::status::{Phase, StatusHandle};
-use driftless_objects::layout::Layout;
+use driftless_engine::status::{ObjectStatus, Phase, StatusHandle};
+use driftless_objects::judge::Task;
 use driftless_objects::pass::{Tally, pass};
+use driftless_objects::store::Obstacle;
 use driftless_objects::transfer::Copier;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use metrics::{counter, gauge};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::ops::control::{Request, Server};
-use crate::ops::objects::announcements::{Announcements, Check};
-use crate::ops::objects::schedule::{Announced, DAY, Listing, Schedule};
-use crate::ops::objects::{ObjectRoute, difference};
+use crate::ops::objects::announcements::{Announcements, Progress};
+use crate::ops::objects::schedule::Schedule;
+use crate::ops::objects::{ObjectRoute, problem, warnings};
 use crate::ops::run::PROMOTED;
 use crate::ops::{control, work};
 
@@ -34,13 +36,9 @@ use crate::ops::{control, work};
 const POLL: Duration = Duration::from_millis(100);
 /// How often a listing saves its progress.
 const SAVE_EVERY: Duration = Duration::from_millis(250);
-/// LIMIT: how long the first listing waits for the audit pipeline to start announcing recordings. If that pipeline
-/// starts later, the listing is repeated.
-const FIRST_WAIT: Duration = Duration::from_secs(5);
 /// LIMIT: after a request to stop, how long the pipeline keeps copying announced recordings.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// LIMIT: retries if an announced session has no objects yet. Its audit event may arrive before its recording.
-const EMPTY_RETRIES: u32 = 3;
+const DAY: Micros = 86_400_000_000;
 
 /// The audit pipeline that announces new recordings to a pipeline of objects.
 pub(crate) struct Announcer {
@@ -54,7 +52,11 @@ pub(crate) struct Announcer {
 struct Follower<'a> {
     route: &'a ObjectRoute,
     announcer: Option<Announcer>,
-    schedule: &'a Mutex<Schedule>,
+    /// Asks for a full listing at once.
+    relist: &'a Notify,
+    known: Mutex<ObjectStatus>,
+    /// The size of the last full listing, and how long the last listing took.
+    last: Mutex<(u64, Duration)>,
 }
 
 /// Returns the frontier that the status shows for a copy that is complete up to the time `complete`.
@@ -73,11 +75,11 @@ pub(crate) async fn run(route: &ObjectRoute, announcer: Option<Announcer>, stop:
     };
     route.local.save_end_reason("");
     let halt = CancellationToken::new();
-    let schedule = Arc::new(Mutex::new(Schedule::new(route.copier.layout, route.pipeline.list_every)));
-    let listed = Arc::clone(&schedule);
+    let relist = Arc::new(Notify::new());
+    let asked = Arc::clone(&relist);
     // The client has copied the missing objects itself. A listing brings the status up to date.
     let repair = axum::routing::post(move || async move {
-        listed.lock().force_full_listing();
+        asked.notify_one();
         axum::Json(())
     });
     let router = control::router(route.status.clone(), halt.clone()).route(Request::Repair.path(), repair);
@@ -88,13 +90,13 @@ pub(crate) async fn run(route: &ObjectRoute, announcer: Option<Announcer>, stop:
             () = halt.cancelled() => Err(Error::transient(PROMOTED)),
         }
     };
-    Server::bind(&route.local)?.during(router, Box::pin(follow(route, announcer, &schedule, ending))).await
+    Server::bind(&route.local)?.during(router, Box::pin(follow(route, announcer, &relist, ending))).await
 }
 
 async fn follow(
     route: &ObjectRoute,
     announcer: Option<Announcer>,
-    schedule: &Mutex<Schedule>,
+    relist: &Notify,
     ending: impl Future<Output = Result<()>>,
 ) -> Result<()> {
     let mut ending = std::pin::pin!(ending);
@@ -102,13 +104,12 @@ async fn follow(
         ended = &mut ending => return ended,
         connected = connect(route) => connected?,
     }
-    let follower = Follower { route, announcer, schedule };
-    follower.schedule().complete = route.local.complete();
+    let follower = Follower { route, announcer, relist, known: route.listed().into(), last: Mutex::default() };
     let drained = async {
         let ended = ending.await;
         let begun = Instant::now();
         // `promote` is waiting, and copies the last objects itself.
-        while ended.is_ok() && follower.open() > 0 && begun.elapsed() < DRAIN_TIMEOUT {
+        while ended.is_ok() && follower.announced(Progress::Open) > 0 && begun.elapsed() < DRAIN_TIMEOUT {
             tokio::time::sleep(POLL).await;
         }
         ended
@@ -145,13 +146,14 @@ async fn pause_after(route: &ObjectRoute, error: &Error, failures: u32, longest:
 }
 
 impl Follower<'_> {
-    fn schedule(&self) -> MutexGuard<'_, Schedule> {
-        self.schedule.lock()
+    fn schedule(&self) -> Schedule {
+        let ObjectRoute { pipeline, timing, .. } = self.route;
+        Schedule::new(pipeline.src.layout, pipeline.list_every, timing.periods.listing, self.last.lock().0)
     }
 
-    /// Returns the number of announced recordings that are not copied yet.
-    fn open(&self) -> u64 {
-        self.announcer.as_ref().map_or(0, |announcer| announcer.queue.backlog().open)
+    /// Counts announced sessions.
+    fn announced(&self, progress: Progress) -> u64 {
+        self.announcer.as_ref().map_or(0, |announcer| announcer.queue.count(progress))
     }
 
     /// Returns whether another process copies the audit events. Then that process also copies the recordings.
@@ -159,91 +161,85 @@ impl Follower<'_> {
         self.announcer.as_ref().is_some_and(|announcer| announcer.status.get().phase == Phase::Passive)
     }
 
-    /// Returns the progress in copying announced recordings. Returns `None` unless an audit pipeline announces
-    /// recordings and is following its source.
-    fn announced(&self) -> Option<Announced> {
-        let announcer = self.announcer.as_ref()?;
-        // Read the status first: an event is announced before it counts as copied.
-        let (status, backlog) = (announcer.status.get(), announcer.queue.backlog());
-        let until = status.complete.map(|complete| backlog.oldest.map_or(complete, |oldest| oldest.min(complete)));
-        // After a gap, a resync copies events without announcing them.
-        let losses = status.gaps + backlog.dropped;
-        matches!(status.phase, Phase::CatchingUp | Phase::Following).then_some(Announced { losses, until })
-    }
-
     /// Runs each listing when it is due. Never returns.
     async fn list(&self) -> Result<()> {
-        let begun = Instant::now();
-        while self.announcer.is_some() && self.announced().is_none() && begun.elapsed() < FIRST_WAIT {
-            tokio::time::sleep(POLL).await;
-        }
-        let mut warnings = Vec::new();
-        let mut cursor = Some(self.route.local.cursor()).filter(|cursor| !cursor.is_empty());
+        let (route, mut last_full, mut failures) = (self.route, None::<Instant>, 0);
+        let mut cursor = Some(route.local.cursor()).filter(|cursor| !cursor.is_empty());
         loop {
-            let (begun, announced) = (wall_clock(), self.announced());
-            let Some(listing) = self.schedule().due(begun, announced).filter(|_| !self.is_passive()) else {
+            while self.is_passive() {
                 tokio::time::sleep(POLL).await;
-                continue;
-            };
+            }
             // Finish the listing of the last process first, so that a process that often crashes still makes progress.
             if let Some(cursor) = cursor.take() {
-                self.list_after(cursor, Listing::Full).await;
-                continue;
+                self.list_after(cursor, true).await;
             }
+            let (begun, started) = (wall_clock(), Instant::now());
+            let Schedule { full, any } = self.schedule();
+            let is_full = failures > 0 || full == any || last_full.is_none_or(|at| at.elapsed() >= full);
             let yesterday = time(begun - DAY).split('T').next().unwrap_or_default().to_owned();
-            let tally =
-                self.list_after(if listing == Listing::Recent { yesterday } else { String::new() }, listing).await;
-            self.schedule().finish(listing, begun, announced);
-            self.route.status.update(|status| status.heads += 1);
-            if listing == Listing::Full {
-                self.report_listing(&tally, &mut warnings);
+            let tally = self.list_after(if is_full { String::new() } else { yesterday }, is_full).await;
+            if is_full {
+                (last_full, *self.last.lock()) = (Some(started), (tally.listed.objects, started.elapsed()));
+            }
+            self.report_listing(begun, &tally, is_full);
+            failures = if tally.error.is_some() { failures + 1 } else { 0 };
+            let pause = async {
+                match &tally.error {
+                    Some(error) => pause_after(route, error, failures, self.schedule().any).await,
+                    None => tokio::time::sleep(self.schedule().any.saturating_sub(started.elapsed())).await,
+                }
+            };
+            tokio::select! {
+                () = pause => {}
+                () = self.relist.notified() => last_full = None,
             }
         }
     }
 
-    /// Copies all missing objects after the name `after`. Retries until that succeeds.
-    async fn list_after(&self, after: String, listing: Listing) -> Tally {
+    /// Copies all missing objects after the name `after`. Retries until it has tried them all.
+    async fn list_after(&self, after: String, is_full: bool) -> Tally {
         let (route, saved) = (self.route, Mutex::new(Instant::now()));
         let progress = |tally: &Tally| {
             let mut saved = saved.lock();
-            if listing == Listing::Full && saved.elapsed() > SAVE_EVERY {
+            if is_full && saved.elapsed() > SAVE_EVERY {
                 *saved = Instant::now();
                 route.local.save_cursor(&tally.done);
             }
         };
         let (mut tally, mut failures) = (Tally { done: after, ..Tally::default() }, 0);
-        while let Err(error) = route.pass(&mut tally, &progress).await {
+        while let Err(error) = route.pass(Task::COPY, &mut tally, &progress).await {
             failures += 1;
             // While a side is down, retry sooner: a retry costs only one request, and an operator is waiting.
             let Copier { source, sink, .. } = &*route.copier;
             let is_up = matches!(tokio::join!(source.exists(), sink.exists()), (Ok(true), Ok(true)));
-            let max_age = Duration::from_micros(self.schedule().max_age.unsigned_abs());
-            pause_after(route, &error, failures, if is_up { max_age } else { max_age.min(route.timing.periods.retry) })
-                .await;
+            let longest = if is_up { self.schedule().any } else { route.timing.periods.retry };
+            pause_after(route, &error, failures, longest).await;
         }
-        route.status.update(|status| status.reason = None);
         if !route.local.cursor().is_empty() {
             route.local.save_cursor("");
         }
         tally
     }
 
-    /// Reports a full listing. `warnings` has the warnings of the previous listing, which are not logged again.
-    fn report_listing(&self, tally: &Tally, warnings: &mut Vec<String>) {
-        let id = &self.route.pipeline.name;
-        counter!(names::LISTINGS, "pipeline" => id.clone()).increment(1);
-        gauge!(names::REWRITTEN, "pipeline" => id.clone()).set(tally.rewritten.objects as f64);
-        if self.route.copier.layout != Layout::AuditLog {
-            let (objects, copied) = (tally.listed.objects, tally.missing.objects);
+    fn report_listing(&self, begun: Micros, tally: &Tally, is_full: bool) {
+        let (id, mut known) = (&self.route.pipeline.name, self.known.lock());
+        let is_first = self.route.status.update(|status| {
+            (status.heads, status.reason) = (status.heads + 1, None);
+            status.heads == 1
+        });
+        let (objects, copied) = (tally.listed.objects, tally.missing.objects + tally.outdated.objects);
+        if is_first || copied > 0 {
             tracing::info!(pipeline = id, objects, copied, "listed both sides and copied the missing objects");
         }
-        self.route.status.update(|status| status.left_out = tally.left_out.objects);
-        let known = std::mem::replace(warnings, self.route.warnings(tally));
-        warnings
-            .iter()
-            .filter(|one| !known.contains(one))
-            .for_each(|warning| tracing::warn!(pipeline = id, "{warning}"));
-        self.show_problem(difference(tally));
+        for warning in warnings(tally).iter().filter(|one| is_first || (is_full && !known.warnings.contains(one))) {
+            tracing::warn!(pipeline = id, "{warning}");
+        }
+        self.route.note_listing(&mut known, begun, tally, is_full);
+        if is_full {
+            counter!(names::LISTINGS, "pipeline" => id.clone()).increment(1);
+            gauge!(names::REWRITTEN, "pipeline" => id.clone()).set(tally.rewritten.objects as f64);
+            self.show_problem(problem(tally));
+        }
     }
 
     /// Updates the status with a problem that the operator must solve. Logs the problem if it is new.
@@ -260,7 +256,9 @@ impl Follower<'_> {
         let mut checks = FuturesUnordered::new();
         loop {
             let free = self.route.copier.parallel - checks.len();
-            checks.extend(std::iter::from_fn(|| queue.take()).take(free).map(|check| self.copy_session(queue, check)));
+            checks.extend(
+                std::iter::from_fn(|| queue.take(Instant::now())).take(free).map(|id| self.copy_session(queue, id)),
+            );
             tokio::select! {
                 Some(()) = checks.next() => {}
                 () = tokio::time::sleep(POLL) => {}
@@ -268,40 +266,42 @@ impl Follower<'_> {
         }
     }
 
-    async fn copy_session(&self, queue: &Announcements, check: Check) {
-        let (id, mut tally) = (&self.route.pipeline.name, Tally::default());
-        let copied = pass(&self.route.copier, &check.session, &mut tally, &|_| {}).await;
-        if let Err(error) = &copied {
-            report::objects_failed(id, error, check.failures + 1);
+    async fn copy_session(&self, queue: &Announcements, session: String) {
+        let mut tally = Tally::default();
+        let listed = pass(&self.route.copier, Task::COPY, &session, &mut tally, &|_| {}).await;
+        let has_recording = tally.listed.names.iter().any(|name| name.ends_with(".tar"));
+        let progress = match listed.err().or(tally.error.take()) {
+            Some(error) => {
+                // The next listing reports it, if it lasts.
+                tracing::debug!(pipeline = self.route.pipeline.name, %error, "an announced recording was not copied");
+                Progress::Open
+            }
+            None if has_recording && !tally.left_out.contains_key(&Obstacle::Unfinished) => Progress::Copied,
+            None => Progress::Awaited,
+        };
+        if let Some(problem) = problem(&tally) {
+            self.show_problem(Some(problem));
         }
-        if copied.is_err() || check.failures > 0 {
-            self.route.status.update(|status| status.refusal = copied.as_ref().err().map(ToString::to_string));
-        }
-        self.route.warnings(&tally).iter().for_each(|warning| tracing::warn!(pipeline = id, "{warning}"));
-        if let Some(difference) = difference(&tally) {
-            self.show_problem(Some(difference));
-        }
-        let is_early = tally.listed.objects == 0 && check.failures < EMPTY_RETRIES;
-        queue.finish(check, copied.is_ok() && !is_early);
+        queue.finish(&session, progress, self.route.timing.periods.listing, Instant::now());
     }
 
-    /// Keeps the status, the metrics and the saved time up to date. Never returns.
+    /// Keeps the status and the metrics up to date. Never returns.
     async fn report(&self) {
-        let (gauges, mut saved) = (Gauges::new(&self.route.pipeline.name), None);
+        let gauges = Gauges::new(&self.route.pipeline.name);
         loop {
-            let (announced, open, is_passive) = (self.announced(), self.open(), self.is_passive());
-            let (complete, usual_age) = {
-                let mut schedule = self.schedule();
-                if is_passive {
-                    schedule.force_full_listing();
-                }
-                schedule.follow(announced);
-                // The audit events themselves are a few seconds old.
-                (schedule.complete, if schedule.is_covered(announced) { 5_000_000 } else { schedule.max_age })
-            };
+            let awaited = self.announced(Progress::Awaited);
+            if std::mem::replace(&mut self.known.lock().awaited, awaited) != awaited {
+                self.route.save(&self.known.lock());
+            }
+            let (known, open, is_passive) =
+                (self.known.lock().clone(), self.announced(Progress::Open), self.is_passive());
+            let (complete, every) = (known.listed.map(jiff::Timestamp::as_microsecond), self.schedule().any);
+            // A listing counts from its beginning, but only after its end.
+            let usual_age = every.saturating_add(self.last.lock().1.min(every));
             let late =
-                |at: Micros| Duration::from_micros((wall_clock() - at).saturating_sub(usual_age).max(0).unsigned_abs());
+                |at: Micros| Duration::from_micros((wall_clock() - at).max(0).unsigned_abs()).saturating_sub(usual_age);
             self.route.status.update(|status| {
+                (status.left_out, status.objects) = (known.left_out, Some(known));
                 (status.complete, status.frontier) = (complete, frontier(complete));
                 (status.consistent, status.lag, status.lag_changes) =
                     (complete.is_some(), complete.map(late), Some(open));
@@ -313,10 +313,6 @@ impl Follower<'_> {
                 };
                 report::status(&gauges, status);
             });
-            if let Some(complete) = complete.filter(|complete| saved != Some(complete / 1_000_000)) {
-                saved = Some(complete / 1_000_000);
-                self.route.local.save_complete(complete);
-            }
             tokio::time::sleep(POLL).await;
         }
     }

@@ -47,7 +47,7 @@ impl PastRun<'_> {
     }
 
     async fn compare(&self, route: &Route, snapshot: &Pages) -> Result<Comparison> {
-        let [of_source, of_sink] = route.codecs.clone();
+        let [of_source, of_sink] = route.codecs()?.clone();
         let mut comparison = Comparison::new(&self.configured.rules)?;
         each_row(&*route.whole_sink, |row| comparison.destination(row, &*of_sink)).await?;
         each_row(snapshot, |row| comparison.snapshot(row, &*of_source)).await?;

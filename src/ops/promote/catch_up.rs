@@ -260,11 +260,21 @@ async fn wait_and_verify(
             (last_write() != before).then(|| Fact::SourceWritten("its stream has brought new rows".to_owned()));
         admit(&format!("promote {}", receipt.pipeline), written, Permissions::default())?;
     }
-    if is_unconfirmed() && route.pipeline.is_audit() {
-        receipt.warn("the end of the stream is an estimate, so the newest events may be only in the old table");
+    if route.pipeline.is_audit() {
+        warn_of_missing_events(route, is_unconfirmed(), receipt).await;
     }
     receipt.warnings.extend(compared?);
     Ok(())
+}
+
+/// Audit events are not compared, so this says what else is known.
+async fn warn_of_missing_events(route: &Route, is_unconfirmed: bool, receipt: &mut Receipt) {
+    if is_unconfirmed {
+        receipt.warn("the end of the stream is an estimate, so the newest events may be only in the old table");
+    }
+    receipt.warnings.extend(route.local.differences(&route.sides()));
+    let unseen = crate::ops::status::in_time(route, route.source.inspector.unseen(false)).await;
+    receipt.warnings.extend(unseen.into_iter().flatten().map(|unseen| unseen.what));
 }
 
 /// Fails if the replica differs from its source. Returns a warning about what was not compared.
@@ -272,7 +282,9 @@ pub(super) async fn compare(config: &Config, pipeline: &Pipeline) -> Result<Opti
     let name = Slice::pipeline(&pipeline.name);
     if pipeline.is_audit() {
         // A comparison of a year of events would take far longer than a failover may.
-        return Ok(Some(format!("`promote` skips `driftless verify -p {name}`: audit events take too long")));
+        return Ok(Some(format!(
+            "`promote` skips `driftless verify -p {name}`, which counts missing events: it takes too long"
+        )));
     }
     let verified = Box::pin(verify::verify(config, pipeline, false, 0)).await?;
     if !verified.equal {

@@ -186,7 +186,7 @@ impl Replica {
 /// Fails if a promoted backend no longer has a cluster. Nobody must be told to start auth servers there.
 pub(crate) async fn refuse_harmed_since(route: &Route) -> Result<()> {
     if !route.is_cluster()
-        || cluster::read_authorities(&*route.whole_sink, &*route.codecs[1]).await?.refusals().is_empty()
+        || cluster::read_authorities(&*route.whole_sink, &*route.codecs()?[1]).await?.refusals().is_empty()
     {
         return Ok(());
     }
@@ -365,7 +365,7 @@ async fn contents(route: &Route) -> Result<Contents> {
     if !route.is_cluster() {
         return Ok(Contents::default());
     }
-    let [_, codec] = &route.codecs;
+    let [_, codec] = route.codecs()?;
     cluster::read_with_timeout(&*route.whole_sink, &**codec, route.timing.limits.answer).await
 }
 

@@ -184,4 +184,6 @@ pub struct Objects {
     pub uri: String,
     /// Number of the source's objects that the copy has, if `promote` has listed all of them; null otherwise.
     pub count: Option<u64>,
+    /// Number of objects that the last listing could not copy.
+    pub left_out: u64,
 }

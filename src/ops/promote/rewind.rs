@@ -146,7 +146,7 @@ async fn compare(
     at: Micros,
     keeps_foreign: bool,
 ) -> Result<(Rewind, Kept, Option<Error>)> {
-    let (mut found, [of_source, of_scratch]) = (<(Rewind, Kept, Kept)>::default(), scratch.codecs.clone());
+    let (mut found, [of_source, of_scratch]) = (<(Rewind, Kept, Kept)>::default(), scratch.codecs()?.clone());
     let (mut earlier, now) = (HashSet::new(), wall_clock());
     let note = |row: Row<'_>| {
         earlier.extend(keeps_foreign.then(|| row.key.to_vec()));
@@ -162,8 +162,9 @@ async fn compare(
             if is_lock { locks } else { foreign }.insert(row.key.to_vec(), body);
         }
     };
+    let [_, of_sink] = route.codecs()?;
     let is_foreign = |key: &[u8]| keeps_foreign && !earlier.contains(key);
-    each_row(&*route.sink.store, |row| later(&mut found, row, &*route.codecs[1], is_foreign(row.key))).await?;
+    each_row(&*route.sink.store, |row| later(&mut found, row, &**of_sink, is_foreign(row.key))).await?;
     let changes = move |found: &mut _, batch: &Batch| {
         batch.rows().filter(|row| row.at > at).for_each(|row| later(found, row, &*of_source, false))
     };

@@ -87,7 +87,7 @@ async fn read(route: &Route, range: &Range, is_enough: impl Fn(&Sample) -> bool)
             // An expiry that comes from a lease differs with each read.
             let (value, class) = match route.is_cluster() {
                 true => (
-                    hash(&route.codecs[0].value(row)?.unwrap_or_default()),
+                    hash(&route.codecs()?[0].value(row)?.unwrap_or_default()),
                     classes::of(row.key).map(|known| known.class),
                 ),
                 false => (hash(if expires { &[] } else { row.body }), None),

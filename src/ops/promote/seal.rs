@@ -106,7 +106,7 @@ async fn fence_and_check(
             return contents(route).await;
         }
         let Contents { items, classes, .. } = receipt.contents.clone();
-        Ok(Contents { items, classes, ..cluster::read_authorities(&*route.whole_sink, &*route.codecs[1]).await? })
+        Ok(Contents { items, classes, ..cluster::read_authorities(&*route.whole_sink, &*route.codecs()?[1]).await? })
     };
     (receipt.contents, receipt.heartbeats) = tokio::try_join!(contents, guard.sink_servers())?;
     if let Some(why) = receipt.contents.refusals().first() {

@@ -48,7 +48,7 @@ pub(crate) async fn review(config: &Config, route: &Route, state: &Route) -> Res
     if pipeline.is_audit() {
         return Ok(Reviewed { storage: Value::Null, findings });
     }
-    let (store, bodies) = (&*state.whole_sink, &*state.codecs[1]);
+    let (store, bodies) = (&*state.whole_sink, &*state.codecs()?[1]);
     let (contents, settings) =
         tokio::try_join!(cluster::read_authorities(store, bodies), ClusterSettings::read(store, bodies))?;
     let [source, replica] = [Side::Source, Side::Sink].map(|side| storage(config, pipeline, side, &settings));
@@ -95,7 +95,8 @@ fn storage(config: &Config, state: &Pipeline, side: Side, settings: &ClusterSett
     with_audit_settings(
         keys.into_iter().collect(),
         settings,
-        config.pipelines.iter().filter_map(Pipeline::retention).max(),
+        // Log files keep everything, which says nothing about the tables beside them.
+        config.pipelines.iter().filter(|one| one.dst.expires_events()).filter_map(Pipeline::retention).max(),
     )
 }
 

@@ -62,7 +62,7 @@ impl Promoted {
         let mut all = Vec::new();
         for replica in self.clusters() {
             let route = Route::open(&self.config, &replica.slices[0])?;
-            let roles = cluster::writing_roles(&*route.whole_sink, &*route.codecs[1]).await?;
+            let roles = cluster::writing_roles(&*route.whole_sink, &*route.codecs()?[1]).await?;
             all.extend(steps::all(&self.config, &replica.receipt, &roles));
         }
         Ok(all)
@@ -123,7 +123,7 @@ impl Promoted {
 
     async fn confirm(&self, Replica { slices, receipt, .. }: &Replica, patience: Duration) -> Result<Confirmed> {
         let (route, cluster) = (Route::open(&self.config, &slices[0])?, receipt.contents.cluster.clone());
-        let (place, store, bodies) = (&route.sink.place, &*route.whole_sink, &*route.codecs[1]);
+        let (place, store, bodies) = (&route.sink.place, &*route.whole_sink, &*route.codecs()?[1]);
         tracing::info!("waiting for an auth server on {place}; the promotion stands if you stop waiting");
         let none = |_| {
             Error::transient(format!(

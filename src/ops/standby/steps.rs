@@ -116,19 +116,12 @@ fn start(config: &Config, receipt: &Receipt) -> Vec<Step> {
     if receipt.storage["auth_mode"] == "gcp-cloudsql" {
         all.push(step("Change each `gcp_connection_name` to the replica's instance.", []));
     }
-    all.extend(config.object_pipelines.iter().filter_map(|one| match one.dst.layout {
-        ObjectLayout::AuditLog => Some(step(
-            format!("Mount {} where the cluster had its audit log, usually as `log` in `data_dir`.", one.dst),
-            [],
-        )),
-        ObjectLayout::Athena => Some(step(
-            format!(
-                "In Athena's URI, set `locationS3={}`, and this region's `largeEventsS3`, topic, queue and table.",
-                one.dst
-            ),
-            [],
-        )),
-        _ => None,
+    all.extend(config.pipelines.iter().filter_map(|one| one.dst.data_dir()).map(|folder| {
+        step(format!("Mount {}/log as `log` in `data_dir`, and set no `audit_events_uri`.", folder.display()), [])
+    }));
+    all.extend(config.object_pipelines.iter().filter(|one| one.dst.layout == ObjectLayout::Athena).map(|one| {
+        let rest = "and this region's `largeEventsS3`, topic, queue and table";
+        step(format!("In Athena's URI, set `locationS3={}`, {rest}.", one.dst), [])
     }));
     all.push(step("Start the auth servers, and then the proxies:", [systemctl]));
     all

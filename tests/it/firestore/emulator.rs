@@ -175,7 +175,7 @@ fn audit(side: &Side) -> String {
 #[test]
 #[ignore = "make test-long"]
 fn events_keep_their_ids_through_each_other_store() {
-    for kind in [Kind::Dynamodb, Kind::Postgresql] {
+    for kind in [Kind::Dynamodb, Kind::Postgresql, Kind::Files] {
         let (first, middle, last) = (Side::firestore(&items(30)), Log::absent(kind), Side::firestore(&[]));
         emit(db(&first), &events(0..40));
         for (src, dst) in [(audit(&first), middle.yaml()), (middle.yaml(), audit(&last))] {

@@ -1,9 +1,9 @@
-//! Copies audit events by all four routes, and kills the program during the first copy and while events arrive. At the
+//! Copies audit events by all routes, and kills the program during the first copy and while events arrive. At the
 //! end, Teleport's searches must find each event once on both sides, as boto3 and `psql` run them.
 
 use std::time::{Duration, Instant};
 
-use driftless_testkit::audit::Kind::{Dynamodb, Postgresql};
+use driftless_testkit::audit::Kind::{Dynamodb, Files, Postgresql};
 use driftless_testkit::audit::{Kind, Log, events};
 use driftless_testkit::program::Site;
 use driftless_testkit::scale::{figure, pick};
@@ -32,6 +32,15 @@ fn events_from_postgresql_to_dynamodb_survive_kills() {
 #[ignore = "make test-long"]
 fn events_from_postgresql_to_postgresql_survive_kills() {
     route(Postgresql, Postgresql);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn events_from_and_to_files_survive_kills() {
+    for other in [Dynamodb, Postgresql] {
+        route(Files, other);
+        route(other, Files);
+    }
 }
 
 fn route(from: Kind, to: Kind) {
@@ -68,11 +77,13 @@ fn route(from: Kind, to: Kind) {
 
     source.assert_holds(&all);
     sink.assert_holds(&all);
-    sink.assert_retention(365);
+    if to != Files {
+        sink.assert_retention((from != Files).then_some(365));
+    }
     if from == to {
         assert!(source.dump() == sink.dump(), "the rows differ");
         assert_eq!(sink.schema(), source.schema());
-    } else {
+    } else if to != Files {
         assert_eq!(sink.schema(), Log::create(to).schema());
     }
     let text = format!(

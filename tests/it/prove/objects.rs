@@ -95,18 +95,15 @@ fn announced_recording_arrives_within_seconds_without_a_listing() {
     let audit = format!("src: {}\ndst: {}\nmanage: {{ stream: true }}", log.yaml(), log_copy.yaml());
     let recordings = indented(pipeline("recordings", &source.uri("source"), &sink.uri("copy")));
     let yaml = format!(
-        "pipelines:\n- name: audit\n  {}\n- name: recordings\n  {recordings}\n  announced_by: audit",
+        "pipelines:\n- name: audit\n  {}\n- name: recordings\n  {recordings}\n  announced_by: audit\n  list_every: 24h",
         indented(audit)
     );
     let site = site("announced", &yaml, &[]);
     let _running = site.start("run", &[]);
-    // The announcements count once the time up to which the copy is complete moves on without a listing.
     let state = || site.done("status", &[])["pipelines"][1].clone();
-    let mut seen = state();
-    site.wait("announcements are followed", PATIENCE, || {
-        let before = std::mem::replace(&mut seen, state());
-        before["consistent"] == true && before["heads"] == seen["heads"] && before["frontier"] != seen["frontier"]
-    });
+    site.until_caught_up(PATIENCE);
+    site.wait("the first listing has ended", PATIENCE, || state()["consistent"] == true);
+    let seen = state();
     // S3 has an index of all names. This server reads and sorts a whole folder to list one prefix, which takes seconds
     // with a million names. So the others get a folder of their own in the bucket.
     let older = source.folder("source").join("older");
@@ -159,6 +156,7 @@ fn other_clouds_pass_recordings_on() {
     // Azure lists 5 000 names in one page.
     fill(&s3.folder("first"), 5_100, 20);
     s3.put("first", &format!("{}.metadata", session(0)), b"metadata");
+    crate::objects::put_with_attributes(&s3, "first");
     let (mut gcs, gcs_port) = s3.as_gcs();
     let (azure, google) =
         (format!("azblob-http://{account}"), format!("gs://google?path=records&endpoint=http://127.0.0.1:{gcs_port}"));
@@ -168,15 +166,16 @@ fn other_clouds_pass_recordings_on() {
             &pipeline("recordings", &pair[0], &pair[1]),
             &[format!("AZURE_STORAGE_ACCOUNT_KEY={AZURITE_KEY}")],
         );
-        assert_eq!([site.done("clone", &[]), site.done("clone", &[])].map(|done| done["written"].clone()), [5_102, 0]);
-        assert_eq!(site.done("verify", &[])["compared"], 5_102);
+        assert_eq!([site.done("clone", &[]), site.done("clone", &[])].map(|done| done["written"].clone()), [5_105, 0]);
+        assert_eq!(site.done("verify", &[])["compared"], 5_105);
     }
     assert!(rclone(&["lsf", &container]).contains(&format!("{0}\n{0}.metadata\n", session(0))));
     assert_same(&s3.remote("first"), &s3.remote("last"));
+    crate::objects::assert_attributes(&s3, "last");
     let backup = format!("azblob-http://{account}?container=session&path=cluster");
     crate::backup::round_trip(&backup, vec![format!("AZURE_STORAGE_ACCOUNT_KEY={AZURITE_KEY}")]);
     for server in [&mut server, &mut gcs] {
         server.kill().and_then(|()| server.wait()).unwrap();
     }
-    figure("9.6", "other-clouds", "5 102 objects from S3 through Azurite and a stand-in for GCS: equal by rclone");
+    figure("9.6", "other-clouds", "5 105 objects from S3 through Azurite and a stand-in for GCS: equal by rclone");
 }

@@ -27,7 +27,7 @@ pub struct Registration {
     /// Reads the settings of one side from its keys in the configuration.
     pub read: ReadSettings,
     /// Creates the codec, which reads and writes a cluster's items as this backend stores them. The argument is the
-    /// size of the largest item that the destination takes.
+    /// size of the largest item that the destination takes. Fails if the backend holds no state.
     pub codec: fn(&Largest) -> Result<Arc<dyn Codec>>,
     /// Creates the converter for `layout: raw`; `None` if this backend does not support that layout.
     pub raw: Option<RawConverter>,

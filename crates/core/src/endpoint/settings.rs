@@ -115,6 +115,11 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
         None
     }
 
+    /// Whether auth servers can be told to delete old audit events here.
+    fn expires_events(&self) -> bool {
+        true
+    }
+
     /// Returns these settings of a destination, completed so that it can be the source of what `source` has sent it.
     /// `None` if they lack nothing.
     fn as_source(&self, _source: &dyn Settings) -> Option<Arc<dyn Settings>> {
@@ -124,6 +129,11 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
     /// Returns the value of `audit_events_uri` with which an auth server uses this store, or `None` if the store holds
     /// no audit events. Contains no password.
     fn audit_uri(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns the `data_dir` in which an auth server finds these audit events, if no `audit_events_uri` names them.
+    fn data_dir(&self) -> Option<PathBuf> {
         None
     }
 

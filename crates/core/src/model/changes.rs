@@ -156,3 +156,13 @@ pub struct Commit {
     /// The partitions that advance, with their new positions.
     pub upto: Checkpoint,
 }
+
+impl Commit {
+    /// Returns the lane's checkpoint after this commit.
+    pub fn checkpoint_after(&self, before: &Checkpoint) -> Checkpoint {
+        let mut checkpoint = before.clone();
+        checkpoint.retain(|partition| !self.forget.contains(partition));
+        checkpoint.merge(&self.upto);
+        checkpoint
+    }
+}

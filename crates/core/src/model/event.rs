@@ -27,9 +27,6 @@ pub struct Event {
 }
 
 impl Event {
-    /// The type of the event that says that a session recording was uploaded.
-    pub const UPLOAD: &str = "session.upload";
-
     /// Returns the session id in the event's fields.
     pub fn sid(fields: &Map<String, Value>) -> Option<&str> {
         fields.get("sid")?.as_str().filter(|sid| !sid.is_empty())

@@ -45,10 +45,7 @@ impl LaneCommits for EtcdLane {
     type Positions = Checkpoint;
 
     fn positions_after(&self, before: &Checkpoint, commit: &Commit) -> Checkpoint {
-        let mut checkpoint = before.clone();
-        checkpoint.retain(|partition| !commit.forget.contains(partition));
-        checkpoint.merge(&commit.upto);
-        checkpoint
+        commit.checkpoint_after(before)
     }
 
     async fn send(&self, commit: &Commit, positions: &Checkpoint) -> Result<Answer> {

@@ -82,7 +82,7 @@ impl Repository {
 
     /// Reads the header of an object; `None` if the object is foreign.
     pub(super) async fn header(&self, object: Object) -> Result<Option<Header>> {
-        if object.is_unreadable {
+        if object.obstacle.is_some() {
             return Ok(None);
         }
         let bytes = self.store.read(&object, 0..object.size.min(HEADER_BYTES)).await?.to_vec();

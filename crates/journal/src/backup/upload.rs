@@ -8,7 +8,7 @@ use driftless_core::pages::Pages;
 use driftless_core::pages::any_row;
 use driftless_core::store::Store;
 use driftless_objects::settings::Location;
-use driftless_objects::store::find;
+use driftless_objects::store::{Attributes, find};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::Timestamp;
 use tokio::sync::mpsc;
@@ -139,7 +139,7 @@ impl Uploader {
     async fn create(&self, name: &str, object: Vec<u8>) -> Result<bool> {
         let Repository { store, settings, .. } = &self.repository;
         // In S3, a delete marker lets a taken name look free.
-        Ok(store.create(name, object.into()).await?
+        Ok(store.create(name, object.into(), &Attributes::default()).await?
             && (!matches!(settings.location, Location::S3(_))
                 || find(&**store, name).await?.is_some_and(|oldest| !oldest.has_later_versions)))
     }

@@ -6,6 +6,8 @@
 use driftless_aws::fault::{chain, find_cause};
 use driftless_core::error::{Error, Fault};
 
+use crate::store::ARCHIVED;
+
 /// The error code for a bucket that does not exist.
 pub(super) const NO_BUCKET: &str = "NoSuchBucket";
 
@@ -35,6 +37,14 @@ pub(super) fn from_response(attempt: &str, status: u16, body: &str) -> Error {
         (_, NO_BUCKET | "ContainerNotFound") => {
             return Error::refused("the bucket does not exist; check `uri`").during(attempt).with_code(NO_BUCKET);
         }
+        (_, ARCHIVED | "BlobArchived") => {
+            return Error::refused("the object is archived; restore it").during(attempt).with_code(ARCHIVED);
+        }
+        (501, _) => (
+            Fault::Config,
+            "the store lacks a part of S3, and driftless needs conditional PUT (`If-None-Match`), lists of versions, \
+             and tags if the source has them; upgrade the store, or choose another one",
+        ),
         (_, "BucketAlreadyExists") => (Fault::Config, "another account has a bucket of this name; choose another one"),
         (301, _) | (_, "AuthorizationHeaderMalformed") => {
             (Fault::Config, "the bucket is in another region; correct `uri`")

@@ -4,6 +4,7 @@ use driftless_aws::partition;
 use driftless_core::model::Finding;
 use serde_json::{Value, json};
 
+use crate::layout::Layout;
 use crate::settings::{Location, S3, Settings};
 
 /// The program that needs access to a bucket.
@@ -28,11 +29,13 @@ fn arn(bucket: &S3) -> String {
 pub fn policy(side: &Settings, user: User) -> Option<Value> {
     let Location::S3(bucket) = &side.location else { return None };
     let (of_bucket, of_objects): (&[&str], &[&str]) = match user {
-        User::Reader => (&[], &[]),
+        User::Reader if side.layout == Layout::Backup => (&[], &[]),
+        User::Reader => (&[], &["GetObjectTagging", "GetObjectVersionTagging"]),
         User::Shipper => (&["GetBucketObjectLockConfiguration"], &["PutObject"]),
-        User::Writer => {
-            (&["CreateBucket", "GetBucketVersioning", "PutBucketVersioning"], &["PutObject", "AbortMultipartUpload"])
-        }
+        User::Writer => (
+            &["CreateBucket", "GetBucketVersioning", "PutBucketVersioning"],
+            &["PutObject", "PutObjectTagging", "AbortMultipartUpload"],
+        ),
         User::AuthServer => (
             &["ListBucket", "ListBucketMultipartUploads", "GetBucketVersioning", "GetEncryptionConfiguration"],
             &["PutObject", "AbortMultipartUpload", "ListMultipartUploadParts", "GetObjectRetention"],

@@ -1,48 +1,68 @@
 //! The objects in a bucket of S3 or GCS, or in a container of Azure, through the crate `object_store`.
 //!
-//! `s3.rs` adds the requests that the crate lacks. `fault.rs` translates errors, and `iam.rs` writes AWS policies.
+//! `requests.rs` sends what that crate lacks: `listing.rs`, `attributes.rs` and `s3.rs` use it. `fault.rs` translates
+//! errors, and `iam.rs` writes AWS policies.
 
+mod attributes;
 mod fault;
 pub mod iam;
+mod listing;
+mod requests;
 mod s3;
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Finding;
 use driftless_core::source::Fut;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
+use hyper::Method;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
-use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path;
-use object_store::{ClientOptions, GetOptions, ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig};
+use object_store::{
+    ClientOptions, HeaderMap, ObjectStore, ObjectStoreExt as _, PutMode, PutMultipartOptions, PutOptions, RetryConfig,
+    UpdateVersion,
+};
 use tokio::sync::OnceCell;
 
 use self::fault::{NO_BUCKET, translated};
+use self::listing::Listing;
+use self::requests::{Cloud, Request, Requests};
 use crate::layout::{Layout, from_azure, in_azure};
 use crate::settings::{Location, Settings};
-use crate::store::{Object, Objects, Upload};
+use crate::store::{Attributes, Object, Objects, Upload};
 
 /// LIMIT: how long a request may take. To transfer a part of 8 MiB in this time, the network must carry 70 KiB a
 /// second.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Everything that driftless needs of a client of `object_store`.
-trait Client: ObjectStore + MultipartStore + PaginatedListStore {}
+trait Client: ObjectStore + MultipartStore {}
 
-impl<T: ObjectStore + MultipartStore + PaginatedListStore> Client for T {}
+impl<T: ObjectStore + MultipartStore> Client for T {}
 
 /// The clients of one bucket.
 struct Clients {
     client: Arc<dyn Client>,
-    /// The requests that only S3 has.
-    s3: Option<s3::Requests>,
+    requests: Arc<Requests>,
+    s3: Option<s3::Extras>,
+}
+
+impl Clients {
+    async fn put(&self, path: Path, bytes: Bytes, attributes: &Attributes, mode: PutMode) -> object_store::Result<()> {
+        let (attributes, tags) = self.requests.cloud.encode(attributes);
+        self.client
+            .put_opts(&path, bytes.into(), PutOptions { mode, tags, attributes, ..PutOptions::default() })
+            .await
+            .map(drop)
+    }
 }
 
 /// One side of a pipeline that is a bucket.
@@ -77,7 +97,7 @@ impl Bucket {
         // Drop the library's error, because it may quote a file with a private key.
         let unusable =
             |_| Error::config(format!("cannot open {}: its credentials are unreadable; check them", self.settings));
-        let client: Arc<dyn Client> = match &self.settings.location {
+        let (client, cloud, url): (Arc<dyn Client>, _, _) = match &self.settings.location {
             Location::S3(bucket) => return s3::connect(bucket).await,
             Location::Gcs { bucket, credentials, endpoint } => {
                 let mut builder = GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket);
@@ -87,20 +107,32 @@ impl Bucket {
                 if let Some(endpoint) = endpoint {
                     builder = builder.with_base_url(endpoint).with_skip_signature(true).with_bearer_token("");
                 }
-                Arc::new(builder.with_client_options(options()).with_retry(retries()).build().map_err(unusable)?)
+                let client = builder.with_client_options(options()).with_retry(retries()).build().map_err(unusable)?;
+                let cloud = Cloud::Gcs(endpoint.is_none().then(|| Arc::clone(client.credentials())));
+                (
+                    Arc::new(client),
+                    cloud,
+                    format!("{}/{bucket}", endpoint.as_deref().unwrap_or("https://storage.googleapis.com")),
+                )
             }
             Location::Azure { account, endpoint, container } => {
                 let builder = MicrosoftAzureBuilder::from_env().with_account(account).with_endpoint(endpoint.clone());
                 let builder = builder.with_container_name(container).with_client_options(options());
-                Arc::new(builder.with_retry(retries()).build().map_err(unusable)?)
+                let client = builder.with_retry(retries()).build().map_err(unusable)?;
+                let cloud = Cloud::Azure { credentials: Arc::clone(client.credentials()), account: account.clone() };
+                (Arc::new(client), cloud, format!("{endpoint}/{container}"))
             }
             Location::Folder(_) => return Err(Error::bug("cannot open a bucket: the location is a folder")),
         };
-        Ok(Clients { client, s3: None })
+        Ok(Clients { client, requests: Arc::new(Requests::new(cloud, url).map_err(unusable)?), s3: None })
     }
 
     fn has_azure_names(&self) -> bool {
-        matches!(self.settings.location, Location::Azure { .. }) && self.settings.layout == Layout::Recordings
+        self.is_azure() && self.settings.layout == Layout::Recordings
+    }
+
+    fn is_azure(&self) -> bool {
+        matches!(self.settings.location, Location::Azure { .. })
     }
 
     /// Returns the key that an object has in the bucket.
@@ -118,32 +150,38 @@ impl Bucket {
         request(self.clients().await?, path).await.map_err(|error| translated(&attempt(), &error))
     }
 
-    /// Lists the keys that begin with `prefix` and come after `after`. Each returned object has its full key as its
-    /// name, including the prefix.
-    async fn keys(&self, prefix: String, after: Option<String>) -> Result<BoxStream<'_, Result<Object>>> {
-        let (clients, is_flat) = (self.clients().await?, self.settings.layout == Layout::Recordings);
-        let attempt = format!("list {}", self.settings);
-        if let Some(s3) = &clients.s3 {
-            return Ok(s3.oldest_versions(attempt, prefix, after, is_flat));
+    /// Reads a range of an object. Only that of an empty object may be empty.
+    async fn get(&self, object: &Object, range: Range<u64>) -> Result<(HeaderMap, Bytes)> {
+        let (attempt, key) = (format!("read {}/{}", self.settings, object.name), self.key(&object.name));
+        let headers = [
+            ("if-match", Some(object.tag.clone()).filter(|tag| !tag.is_empty())),
+            ("range", (!range.is_empty()).then(|| format!("bytes={}-{}", range.start, range.end - 1))),
+            // Otherwise GCS unpacks an object that was stored with this encoding.
+            ("accept-encoding", matches!(self.settings.location, Location::Gcs { .. }).then(|| "gzip".into())),
+        ];
+        let headers = headers.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
+        let request =
+            Request { key: &key, query: &[("versionId", object.version.as_deref())], headers, ..Request::default() };
+        let (headers, bytes) = self.clients().await?.requests.send(&attempt, request).await?;
+        if bytes.len() as u64 != range.end - range.start {
+            return Err(Error::transient(format!("cannot {attempt}: the response has the wrong length")));
         }
-        let delimiter = is_flat.then_some("/".into());
-        let first = PaginatedListOptions { offset: after, delimiter, ..PaginatedListOptions::default() };
-        let next = move |options: Option<PaginatedListOptions>| {
-            let (prefix, attempt) = (prefix.clone(), attempt.clone());
-            async move {
-                let Some(options) = options else { return Ok(None) };
-                let page =
-                    clients.client.list_paginated(Some(&*prefix).filter(|text| !text.is_empty()), options.clone());
-                let page = page.await.map_err(|error| translated(&attempt, &error))?;
-                let objects = page.result.objects.into_iter().map(|found| {
-                    let (name, tag) = (found.location.to_string(), found.e_tag.unwrap_or_default());
-                    Ok(Object { name, size: found.size, tag, ..Object::default() })
-                });
-                let more = page.page_token.map(|token| PaginatedListOptions { page_token: Some(token), ..options });
-                Ok::<_, Error>(Some((stream::iter(objects), more)))
-            }
-        };
-        Ok(stream::try_unfold(Some(first), next).try_flatten().boxed())
+        Ok((headers, bytes))
+    }
+
+    /// Completes an upload in Azure. `object_store` would send neither the attributes nor a condition.
+    async fn put_block_list(&self, upload: &Upload, blocks: Vec<String>) -> Result<bool> {
+        let (requests, key) = (&self.clients().await?.requests, &self.key(&upload.name));
+        let blocks = blocks.iter().map(|id| format!("<Latest>{}</Latest>", BASE64_STANDARD.encode(id)));
+        let body =
+            &format!(r#"<?xml version="1.0" encoding="utf-8"?><BlockList>{}</BlockList>"#, String::from_iter(blocks));
+        let mut headers = requests.cloud.blob_headers(&upload.attributes);
+        headers.push(("if-none-match".into(), "*".into()));
+        let request = Request { method: Method::PUT, key, query: &[("comp", Some("blocklist"))], headers, body };
+        match requests.send(&format!("create {}/{}", self.settings, upload.name), request).await {
+            Err(error) if matches!(error.code(), Some("BlobAlreadyExists" | "ConditionNotMet")) => Ok(false),
+            answer => answer.map(|_| true),
+        }
     }
 }
 
@@ -161,45 +199,60 @@ impl Objects for Bucket {
         let after = self.settings.layout.group(after).trim_end_matches('.');
         let from = after.char_indices().last().map(|(last, _)| self.key(&after[..last]));
         let named = move |object: Object| {
-            let name = object.name.strip_prefix(&self.settings.prefix).filter(|name| self.settings.layout.has(name));
+            // Consoles show such an object as an empty folder.
+            let is_marker = object.size == 0 && object.name.ends_with('/');
+            let name = object
+                .name
+                .strip_prefix(&self.settings.prefix)
+                .filter(|name| !is_marker && self.settings.layout.has(name));
             let name = name.map(|name| if self.has_azure_names() { from_azure(name) } else { name.to_owned() });
             std::future::ready(Ok(name.filter(|name| **name >= *after).map(|name| Object { name, ..object })))
         };
-        stream::once(self.keys(self.key(prefix), from)).try_flatten().try_filter_map(named).boxed()
+        let (attempt, layout) = (format!("list {}", self.settings), self.settings.layout);
+        let listing = Listing { attempt, layout, prefix: self.key(prefix), after: from.unwrap_or_default() };
+        let keys = async { Result::Ok(listing.of(&self.clients().await?.requests)) };
+        stream::once(keys).try_flatten().try_filter_map(named).boxed()
     }
 
     fn read<'a>(&'a self, object: &'a Object, range: Range<u64>) -> Fut<'a, Bytes> {
+        Box::pin(async { Ok(if range.is_empty() { Bytes::new() } else { self.get(object, range).await?.1 }) })
+    }
+
+    fn open<'a>(&'a self, object: &'a Object, length: u64) -> Fut<'a, (Bytes, Attributes)> {
         Box::pin(async move {
-            let length = range.end - range.start;
-            if length == 0 {
-                return Ok(Bytes::new());
-            }
-            let options = GetOptions {
-                if_match: Some(object.tag.clone()).filter(|tag| !tag.is_empty()),
-                version: object.version.clone(),
-                range: Some(range.into()),
-                ..GetOptions::default()
-            };
-            let get = |clients: &'a Clients, path| async move {
-                clients.client.get_opts(&path, options).await?.bytes().await
-            };
-            let bytes = self.send("read", &object.name, get).await?;
-            if bytes.len() as u64 != length {
-                let (side, name) = (&self.settings, &object.name);
-                return Err(Error::transient(format!("cannot read {side}/{name}: the response is truncated")));
-            }
-            Ok(bytes)
+            let ((headers, bytes), requests) = (self.get(object, 0..length).await?, &self.clients().await?.requests);
+            let (attempt, key) =
+                (format!("read the tags of {}/{}", self.settings, object.name), self.key(&object.name));
+            Ok((bytes, requests.attributes(&attempt, &key, object.version.as_deref(), &headers).await?))
         })
     }
 
-    fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> Fut<'a, bool> {
-        Box::pin(self.send("create", name, |clients, path| async move {
-            is_created(clients.client.put_opts(&path, bytes.into(), PutMode::Create.into()).await)
+    fn create<'a>(&'a self, name: &'a str, bytes: Bytes, attributes: &'a Attributes) -> Fut<'a, bool> {
+        Box::pin(self.send("create", name, move |clients, path| async move {
+            is_created(clients.put(path, bytes, attributes, PutMode::Create).await)
         }))
     }
 
-    fn begin<'a>(&'a self, name: &'a str) -> Fut<'a, String> {
-        Box::pin(self.send("create", name, |clients, path| async move { clients.client.create_multipart(&path).await }))
+    fn is_mutable(&self, name: &str) -> bool {
+        self.settings.layout.is_summary(name)
+    }
+
+    fn replace<'a>(&'a self, old: &'a Object, bytes: Bytes, attributes: &'a Attributes) -> Fut<'a, ()> {
+        let mode = match self.settings.location {
+            // GCS compares no ETag in a write.
+            Location::Gcs { .. } => PutMode::Overwrite,
+            _ => PutMode::Update(UpdateVersion { e_tag: Some(old.tag.clone()), version: None }),
+        };
+        Box::pin(self.send("replace", &old.name, move |clients, path| clients.put(path, bytes, attributes, mode)))
+    }
+
+    fn begin<'a>(&'a self, name: &'a str, attributes: &'a Attributes) -> Fut<'a, String> {
+        Box::pin(self.send("create", name, move |clients, path| async move {
+            let (attributes, tags) =
+                if self.is_azure() { Default::default() } else { clients.requests.cloud.encode(attributes) };
+            let options = PutMultipartOptions { tags, attributes, ..PutMultipartOptions::default() };
+            clients.client.create_multipart_opts(&path, options).await
+        }))
     }
 
     fn put_part<'a>(&'a self, upload: &'a Upload, index: usize, _: u64, bytes: Bytes) -> Fut<'a, String> {
@@ -209,12 +262,15 @@ impl Objects for Bucket {
     }
 
     fn complete<'a>(&'a self, upload: &'a Upload, parts: Vec<String>) -> Fut<'a, bool> {
+        if self.is_azure() {
+            return Box::pin(self.put_block_list(upload, parts));
+        }
         let parts = parts.into_iter().map(|content_id| PartId { content_id }).collect();
         Box::pin(self.send("create", &upload.name, move |clients, path| async move {
             if let Some(s3) = &clients.s3 {
                 return is_created(s3.create_only.complete_multipart(&path, &upload.id, parts).await);
             }
-            // For GCS and Azure this request cannot be conditional, so first check that the object is absent.
+            // For GCS this request cannot be conditional, so first check that the object is absent.
             match clients.client.head(&path).await {
                 Err(object_store::Error::NotFound { .. }) => {}
                 found => return found.map(|_| false),
@@ -262,7 +318,13 @@ impl Objects for Bucket {
     fn findings(&self) -> Fut<'_, Vec<Finding>> {
         Box::pin(async {
             let name = self.settings.to_string();
-            Ok(match (self.exists().await?, &self.clients().await?.s3) {
+            let (exists, s3) = (self.exists().await?, &self.clients().await?.s3);
+            if let Some(s3) = s3
+                && let Some(error) = s3.unconditional(&name, &self.settings.prefix).await
+            {
+                return Ok(vec![error]);
+            }
+            Ok(match (exists, s3) {
                 (false, Some(_)) => vec![Finding::note(format!("`run` creates the bucket of {name}, with versioning"))],
                 (false, None) => vec![Finding::error(format!("{name} does not exist"), "create it")],
                 (true, Some(s3)) if self.settings.layout == Layout::Recordings => {

@@ -1,7 +1,4 @@
-//! Connects to S3, and sends the requests that `object_store` lacks: list versions, and create a bucket.
-//!
-//! Teleport plays the *oldest* version of a recording, so that a later upload cannot forge it. driftless lists and
-//! copies that version. Source of the requests: the Amazon S3 API Reference.
+//! Connects to S3, creates a bucket, and checks one. Source of the requests: the Amazon S3 API Reference.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -10,26 +7,18 @@ use aws_credential_types::provider::{ProvideCredentials as _, SharedCredentialsP
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use driftless_aws::fault::of_credentials;
 use driftless_aws::{self as aws, Account};
-use driftless_core::backoff::Backoff;
-use driftless_core::error::{Error, Result, root_cause};
+use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::Finding;
-use futures_util::stream::{self, BoxStream};
-use futures_util::{StreamExt as _, TryStreamExt as _};
-use hyper::{Method, Request};
-use object_store::aws::{AmazonS3, AmazonS3Builder, AwsAuthorizer, AwsCredential, Checksum};
-use object_store::client::{HttpClient, HttpConnector as _, ReqwestConnector};
+use hyper::Method;
+use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential, Checksum};
 use object_store::{CredentialProvider, HeaderMap, HeaderValue};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::Deserialize;
 use tokio::sync::Mutex;
 
-use super::fault::{from_response, translated};
+use super::requests::{Cloud, Request, Requests};
 use super::{Clients, options, retries};
+use crate::layout::UNFINISHED;
 use crate::settings::S3;
-use crate::store::Object;
 
-/// The characters that a signed query must escape.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 /// LIMIT: how long credentials without an expiry time are cached.
 const CREDENTIALS_TTL: Duration = Duration::from_secs(60);
 /// How long before their expiry driftless reloads temporary credentials. Such credentials last at least 15 minutes.
@@ -39,19 +28,13 @@ const REFRESH_MARGIN: Duration = Duration::from_secs(300);
 const MIN_CREDENTIALS_TTL: Duration = Duration::from_secs(6);
 /// LIMIT: how long the provider of credentials may take to answer.
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(60);
-/// LIMIT: the longest pause before a retry of a request.
-const MAX_PAUSE: Duration = Duration::from_secs(60);
-/// The id of a version that was written while the bucket kept no versions.
-const UNVERSIONED: &str = "null";
 
-/// Sends the S3 requests that `object_store` does not offer, for one bucket.
-pub(super) struct Requests {
+/// What only S3 has.
+pub(super) struct Extras {
     /// A client that never overwrites: it completes an upload only if no object of that name exists.
     pub(super) create_only: AmazonS3,
-    http: HttpClient,
+    requests: Arc<Requests>,
     bucket: String,
-    /// The bucket's address, without a slash at its end.
-    url: String,
     region: String,
 }
 
@@ -83,8 +66,10 @@ pub(super) async fn connect(bucket: &S3) -> Result<Clients> {
     let build = |options| builder.clone().with_client_options(options).build().map_err(|_| unusable());
     let condition = HeaderMap::from_iter([(hyper::header::IF_NONE_MATCH, HeaderValue::from_static("*"))]);
     let (client, create_only) = (build(options())?, build(options().with_default_headers(condition))?);
-    let http = ReqwestConnector::default().connect(&options()).map_err(|_| unusable())?;
-    Ok(Clients { client: Arc::new(client), s3: Some(Requests { create_only, http, bucket: name, url, region }) })
+    let cloud = Cloud::S3 { credentials: Arc::clone(client.credentials()), region: region.clone() };
+    let requests = Arc::new(Requests::new(cloud, url).map_err(|_| unusable())?);
+    let s3 = Some(Extras { create_only, requests: Arc::clone(&requests), bucket: name, region });
+    Ok(Clients { client: Arc::new(client), requests, s3 })
 }
 
 /// Returns the address of a bucket.
@@ -128,113 +113,27 @@ impl CredentialProvider for Credentials {
     }
 }
 
-/// One page of the answer to `ListObjectVersions`. It lists the newest version of a key first.
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-struct Page {
-    is_truncated: Option<bool>,
-    next_key_marker: String,
-    next_version_id_marker: String,
-    version: Vec<Version>,
+fn checksum_headers(body: &str) -> Vec<(String, String)> {
+    let checksum = BASE64_STANDARD.encode(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, body.as_bytes()));
+    vec![("x-amz-sdk-checksum-algorithm".into(), "SHA256".into()), ("x-amz-checksum-sha256".into(), checksum)]
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-struct Version {
-    key: String,
-    version_id: String,
-    is_latest: bool,
-    #[serde(rename = "ETag")]
-    tag: String,
-    size: u64,
-    storage_class: String,
-}
-
-/// Returns the oldest version of each key in a page. The page's last key may have older versions on the next page, so
-/// that key is held back in `pending` until the next call. Pure.
-fn oldest(versions: Vec<Version>, pending: &mut Option<Object>) -> Vec<Object> {
-    let mut objects = Vec::new();
-    for Version { key, version_id, is_latest, tag, size, storage_class } in versions {
-        let later = pending.take_if(|later| later.name == key);
-        let has_later_versions = later.is_some_and(|later| later.has_later_versions || later.tag != tag);
-        let is_only = is_latest && [UNVERSIONED, ""].contains(&version_id.as_str());
-        let is_unreadable = ["GLACIER", "DEEP_ARCHIVE"].contains(&storage_class.as_str());
-        let version = (!is_only).then_some(version_id);
-        objects.extend(pending.replace(Object { name: key, size, tag, version, has_later_versions, is_unreadable }));
-    }
-    objects
-}
-
-impl Requests {
-    /// Sends a request about the bucket, and returns the body of the answer. Retries like `object_store`.
-    async fn send(&self, attempt: &str, method: Method, query: &[(&str, &str)], body: &str) -> Result<String> {
-        let query = query.iter().map(|(key, value)| format!("{key}={}", utf8_percent_encode(value, ESCAPED)));
-        let uri = format!("{}?{}", self.url, query.collect::<Vec<_>>().join("&"));
-        let backoff = Backoff::new(Duration::from_millis(100), MAX_PAUSE)
-            .tries(retries().max_retries as u32 + 1)
-            .within(retries().retry_timeout);
-        let send = || self.send_once(attempt, &method, uri.trim_end_matches('?'), body);
-        backoff.retry(send, |answer| answer.as_ref().is_err_and(|error| error.fault().is_transient())).await
+impl Extras {
+    /// Sends a request about the bucket or one of its settings, and returns the body of the answer.
+    async fn send(&self, attempt: &str, method: Method, setting: Option<&str>, body: &str) -> Result<String> {
+        let headers = if setting.is_some() && !body.is_empty() { checksum_headers(body) } else { Vec::new() };
+        let query = setting.map(|name| (name, Some("")));
+        let request = Request { method, key: "", query: query.as_slice(), headers, body };
+        Ok(String::from_utf8_lossy(&self.requests.send(attempt, request).await?.1).into_owned())
     }
 
-    async fn send_once(&self, attempt: &str, method: &Method, uri: &str, body: &str) -> Result<String> {
-        let failed = |error| translated(attempt, &error);
-        let mut request = Request::builder().method(method).uri(uri);
-        if method == Method::PUT {
-            let checksum = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, body.as_bytes());
-            request = request.header("content-length", body.len());
-            if !body.is_empty() && uri.contains('?') {
-                request = request.header("x-amz-sdk-checksum-algorithm", "SHA256");
-                request = request.header("x-amz-checksum-sha256", BASE64_STANDARD.encode(checksum));
-            }
-        }
-        let request = request.body(body.to_owned().into());
-        let mut request = request.map_err(|_| Error::transient(format!("cannot {attempt}: the URL is too long")))?;
-        let credential = self.create_only.credentials().get_credential().await.map_err(failed)?;
-        AwsAuthorizer::new(&credential, "s3", &self.region).try_authorize(&mut request, None).map_err(failed)?;
-        let no_answer = |error| Error::transient(format!("cannot {attempt} at {}: {}", self.url, root_cause(&error)));
-        let answer = self.http.execute(request).await.map_err(no_answer)?;
-        let status = answer.status();
-        let text = String::from_utf8_lossy(&answer.into_body().bytes().await.map_err(no_answer)?).into_owned();
-        if status.is_success() { Ok(text) } else { Err(from_response(attempt, status.as_u16(), &text)) }
-    }
-
-    /// Lists the oldest version of each key that begins with `prefix` and comes after `after`. A delete marker does not
-    /// hide a key. If `is_flat` is set, skips the folders below `prefix`.
-    pub(super) fn oldest_versions(
-        &self,
-        attempt: String,
-        prefix: String,
-        after: Option<String>,
-        is_flat: bool,
-    ) -> BoxStream<'_, Result<Object>> {
-        let next = move |state: Option<(String, String, Option<Object>)>| {
-            let (attempt, prefix) = (attempt.clone(), prefix.clone());
-            async move {
-                let Some((key, version, mut pending)) = state else { return Ok(None) };
-                let delimiter = if is_flat { "/" } else { "" };
-                let query = [
-                    ("delimiter", delimiter),
-                    ("key-marker", &key),
-                    ("prefix", &prefix),
-                    ("version-id-marker", &version),
-                ];
-                let query: Vec<_> =
-                    query.into_iter().filter(|(_, value)| !value.is_empty()).chain([("versions", "")]).collect();
-                let text = self.send(&attempt, Method::GET, &query, "").await?;
-                let page: Page = quick_xml::de::from_str(&text).unwrap_or_default();
-                let next = (page.next_key_marker, page.next_version_id_marker);
-                let is_stuck = next.0.is_empty() || next == (key, version);
-                if page.is_truncated.is_none_or(|is_truncated| is_truncated && is_stuck) {
-                    return Err(Error::transient("the response is not a version list; check `uri`").during(&attempt));
-                }
-                let mut objects = oldest(page.version, &mut pending);
-                let more = (page.is_truncated == Some(true)).then(|| (next.0, next.1, pending.take()));
-                objects.extend(pending);
-                Ok(Some((stream::iter(objects).map(Ok), more)))
-            }
-        };
-        stream::try_unfold(Some((after.unwrap_or_default(), String::new(), None)), next).try_flatten().boxed()
+    /// Returns an error if the store has no conditional `PUT`. Sends one with wrong checksums, which no store accepts.
+    pub(super) async fn unconditional(&self, name: &str, prefix: &str) -> Option<Finding> {
+        let (key, mut headers) = (format!("{prefix}{UNFINISHED}"), checksum_headers(""));
+        headers.extend([("if-none-match".into(), "*".into()), ("content-md5".into(), BASE64_STANDARD.encode([0; 16]))]);
+        let request = Request { method: Method::PUT, key: &key, query: &[], headers, body: "probe" };
+        let refusal = self.requests.send_once(&format!("write to {name}"), &request).await.err()?;
+        (refusal.fault() == Fault::Config).then(|| Finding::of_error(&refusal))
     }
 
     /// Creates the bucket with versioning, as Teleport does. `name` is the side's name in messages.
@@ -249,21 +148,21 @@ impl Requests {
                  </CreateBucketConfiguration>"
             ),
         };
-        match self.send(&attempt, Method::PUT, &[], &location).await {
+        match self.send(&attempt, Method::PUT, None, &location).await {
             // Another pipeline with the same bucket has created it.
             Err(error) if error.code() == Some("BucketAlreadyOwnedByYou") => {}
             created => drop(created?),
         }
         let versioning =
             format!("<VersioningConfiguration {SCHEMA}><Status>Enabled</Status></VersioningConfiguration>");
-        self.send(&attempt, Method::PUT, &[("versioning", "")], &versioning).await?;
+        self.send(&attempt, Method::PUT, Some("versioning"), &versioning).await?;
         tracing::info!(bucket = self.bucket, region = self.region, "created the bucket, with versioning");
         Ok(())
     }
 
     /// Returns a warning unless the bucket is known to lock new objects.
     pub(super) async fn unlocked(&self, bucket: &S3) -> Option<Finding> {
-        let answer = self.send("read the object lock", Method::GET, &[("object-lock", "")], "").await;
+        let answer = self.send("read the object lock", Method::GET, Some("object-lock"), "").await;
         let what = format!("bucket {} shows no default retention, so an intruder could delete the backup", self.bucket);
         let is_locked = answer.is_ok_and(|answer| answer.contains("<Mode>"));
         (!is_locked).then(|| Finding::warning(what, super::iam::lock(bucket).join(" && ")))
@@ -271,7 +170,7 @@ impl Requests {
 
     /// Returns a warning if versioning is off. Returns `None` if it is on, or if the request fails.
     pub(super) async fn unversioned(&self) -> Option<Finding> {
-        let answer = self.send("read the versioning", Method::GET, &[("versioning", "")], "").await.ok()?;
+        let answer = self.send("read the versioning", Method::GET, Some("versioning"), "").await.ok()?;
         let bucket = &self.bucket;
         (!answer.contains("<Status>Enabled</Status>")).then(|| {
             Finding::warning(
@@ -285,24 +184,6 @@ impl Requests {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn oldest_version_is_found_across_pages_and_behind_a_delete_marker() {
-        let version = |key: &str, id: &str| {
-            format!("<Version><Key>{key}</Key><VersionId>{id}</VersionId><ETag>&quot;{id}&quot;</ETag></Version>")
-        };
-        let marker = "<DeleteMarker><Key>b</Key></DeleteMarker>".to_owned();
-        let pages = [[version("a", "1"), marker, version("b", "3")].concat(), version("b", "2") + &version("c", "4")];
-        let (mut pending, mut objects) = (None, Vec::new());
-        for page in pages {
-            let page: Page =
-                quick_xml::de::from_str(&format!("<ListVersionsResult>{page}</ListVersionsResult>")).unwrap();
-            objects.extend(oldest(page.version, &mut pending));
-        }
-        objects.extend(pending);
-        let found: Vec<_> = objects.iter().map(|one| (&*one.name, &*one.tag, one.has_later_versions)).collect();
-        assert_eq!(found, [("a", "\"1\"", false), ("b", "\"2\"", true), ("c", "\"4\"", false)]);
-    }
 
     #[test]
     fn bucket_is_in_the_host_name_only_where_that_works() {

@@ -64,7 +64,8 @@ pub(crate) async fn prepare(destination: &Destination, tables: &[Arc<Table>], lo
         locked.await.map_err(|error| translate(&error, "wait for the other partitions to create the tables"))?;
     }
     // Siblings end their first copies at different times. So create keys and indexes now, not after the first copy.
-    let load = load && !destination.has_siblings;
+    // A log file may repeat an event, which only the key finds.
+    let load = load && !destination.has_siblings && !destination.is_audit;
     let mut survey = Survey::default();
     for table in tables.iter().filter(|table| !table.is_pseudo()) {
         survey.check_table(&session, destination, &Shape::of(table)?, load, Mode::AddColumns).await?;

@@ -1,7 +1,7 @@
 //! Copies Teleport's audit events, with `layout: audit`.
 //!
 //! Both backends treat the events as a raw table. If source and destination have the same backend, driftless copies the
-//! rows unchanged. Between DynamoDB and PostgreSQL, keys and bodies differ. The engine learns nothing about events:
+//! rows unchanged. Between two backends, keys and bodies differ. The engine learns nothing about events:
 //!
 //! - [`source`] converts each row to the destination's encoding, under a key that holds the keys of both sides. It also
 //!   announces uploaded recordings.

@@ -13,7 +13,18 @@ use parking_lot::Mutex;
 
 use super::conversion::{Conversion, split};
 
-/// A function that takes the session id of an uploaded recording. It must not block.
+/// The events that a recording comes with, or some time after. An encrypted one has no `session.upload`.
+const ANNOUNCING: [&str; 7] = [
+    "session.upload",
+    "session.end",
+    "windows.desktop.session.end",
+    "db.session.end",
+    "app.session.end",
+    "app.session.chunk",
+    "mcp.session.end",
+];
+
+/// A function that takes the id of a recording that was uploaded, or soon will be. It must not block.
 pub type Announce = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// Announces the uploads in the source of an audit pipeline, and converts its events.
@@ -30,7 +41,7 @@ impl EventTransform {
         Arc::new(Self { events, conversion, listeners: Mutex::default() })
     }
 
-    /// Calls `announce` for each upload event that the tail reads from now on.
+    /// Calls `announce` for each upload and each end of a recorded session that the tail reads from now on.
     pub fn announce_to(&self, announce: Announce) {
         self.listeners.lock().push(announce);
     }
@@ -45,9 +56,11 @@ impl EventTransform {
             return;
         }
         let puts = batch.rows().filter(|row| row.op == Op::Put && self.is_events(row.table));
-        let uploads = puts.filter(|row| self.events.has_kind(*row, Event::UPLOAD));
+        let uploads = puts.filter(|row| self.events.has_kind(*row, &ANNOUNCING));
         for event in uploads.filter_map(|row| self.events.decode(row)) {
-            if let Some(sid) = Event::sid(&event.fields) {
+            let text = |name: &str| event.fields.get(name)?.as_str();
+            let sid = text("session_chunk_id").or(Event::sid(&event.fields));
+            if let Some(sid) = sid.filter(|_| text("session_recording") != Some("off")) {
                 listeners.iter().for_each(|announce| announce(sid));
             }
         }

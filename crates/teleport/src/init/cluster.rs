@@ -70,7 +70,7 @@ impl Cluster {
         let folder = folder.trim_end_matches('/');
         Self {
             state: Store::Sqlite(Keys::default().set_text("path", format!("{folder}/backend"))),
-            audit: vec![Store::Objects(Uri::of_folder(&format!("{folder}/log")))],
+            audit: vec![Store::Files(Keys::default().set_text("data_dir", folder))],
             recordings: Store::Objects(Uri::of_folder(&format!("{folder}/log/records"))),
             region: None,
             config: serde_json::Value::Null,

@@ -3,6 +3,7 @@
 //! The option for one backend, such as `--to-audit`, has priority. `--to` provides the other destinations.
 
 use driftless_core::error::{Error, Result};
+use driftless_core::model::Retention;
 
 use super::store::ACTIVE_ACTIVE;
 use crate::init::cluster::Cluster;
@@ -99,7 +100,13 @@ impl Plan {
         }
 
         let audit = request.to_audit.iter().map(|uri| option(Part::Audit, uri)).collect::<Result<_>>()?;
-        plan.add_audit(&cluster.audit, audit, standby.map(|standby| standby.audit.clone()).unwrap_or_default())?;
+        // The standby's file is made from the cluster's, and keeps its `audit_events_uri`.
+        let keeps_uris = standby.is_some_and(|one| one.config.is_null()) && cluster.audit[0].data_dir().is_none();
+        let logs = standby.iter().flat_map(|standby| &standby.audit).map(|log| match log.data_dir() {
+            Some(folder) if keeps_uris => Store::Files(Keys::default().set_text("path", format!("{folder}/log"))),
+            _ => log.clone(),
+        });
+        plan.add_audit(&cluster.audit, audit, logs.collect())?;
 
         let recordings = request.to_recordings.map(|uri| option(Part::Recordings, uri)).transpose()?;
         let recordings = recordings.or(standby.map(|standby| standby.recordings.clone()));
@@ -129,7 +136,6 @@ impl Plan {
             let name = if number == 1 { "audit".to_owned() } else { format!("audit-{number}") };
             match src {
                 Store::Athena { .. } => self.add_athena(&name, src, dst.as_ref()),
-                Store::Objects(_) => self.add(&name, Part::Audit, "audit_log", src, dst),
                 _ => self.add(&name, Part::Audit, "audit", src, dst),
             }
         }
@@ -182,6 +188,16 @@ impl Plan {
         };
         match dst {
             Ok(dst) => {
+                notes.extend(dst.retention().filter(|_| matches!(src, Store::Files(_))).map(
+                    |retention| match retention {
+                        Retention::Forever => {
+                            "log files keep their events for ever, and so will the replica".to_owned()
+                        }
+                        Retention::For(_) => {
+                            format!("log files keep their events for ever, and the standby only {retention}")
+                        }
+                    },
+                ));
                 self.pipelines.push(Pipeline { name: name.to_owned(), part, layout, src: src.clone(), dst, notes })
             }
             Err(why) => {
@@ -192,15 +208,14 @@ impl Plan {
     }
 }
 
-const AUDIT_ROUTES: &str = "driftless copies DynamoDB, Firestore or PostgreSQL into any of these, log files into a folder, \
-     and Athena into Athena";
+const AUDIT_ROUTES: &str =
+    "driftless copies DynamoDB, Firestore, PostgreSQL or log files into any of these, and Athena into Athena";
 
 /// Returns the kinds of URI that a destination of this layout may have, for messages.
 fn forms(layout: &str) -> &'static str {
     match layout {
         "teleport" => "dynamodb://, firestore://, postgresql://, etcd:// or sqlite://",
-        "audit" => "dynamodb://, firestore:// or postgresql://",
-        "audit_log" => "file://",
+        "audit" => "dynamodb://, firestore://, postgresql:// or file://",
         "athena" | "raw" => "an athena:// URI that has this parameter",
         _ => "s3://, gs://, azblob:// or file://",
     }
@@ -233,7 +248,12 @@ fn inherit(dst: Store, src: &Store) -> Store {
         // Another prefix of the same cluster needs the same certificates.
         return Store::Etcd(src.clone().merge(dst.clone()).merge(src.only(&["peers"])));
     }
-    let (Store::DynamoDb(src) | Store::Firestore(src) | Store::Postgres(src)) = src else { return dst };
+    let src = match src {
+        Store::DynamoDb(keys) | Store::Firestore(keys) | Store::Postgres(keys) => keys,
+        // Teleport never removes a log file.
+        Store::Files(_) => &Keys::default().set_text(RETENTION, "forever"),
+        _ => return dst,
+    };
     let inherited = src.only(&[NEW_TABLE, &[RETENTION]].concat());
     match dst {
         Store::DynamoDb(keys) => Store::DynamoDb(inherited.merge(keys)),
@@ -246,10 +266,12 @@ fn inherit(dst: Store, src: &Store) -> Store {
 /// Fills the empty entries of `chosen` with destinations from `free`. `chosen` has one entry for each audit store in
 /// `sources`. Prefers a destination of the same type as the source.
 fn assign(sources: &[Store], free: &mut Vec<Store>, chosen: &mut [Option<Store>], adapt: fn(Store, &Store) -> Store) {
-    let is_table = |store: &Store| matches!(store, Store::DynamoDb(_) | Store::Firestore(_) | Store::Postgres(_));
+    let is_searched = |store: &Store| {
+        matches!(store, Store::DynamoDb(_) | Store::Firestore(_) | Store::Postgres(_) | Store::Files(_))
+    };
     for may_convert in [false, true] {
         for (src, chosen) in sources.iter().zip(chosen.iter_mut()).filter(|(_, chosen)| chosen.is_none()) {
-            let fits = |dst: &Store| dst.name() == src.name() || (may_convert && is_table(src) && is_table(dst));
+            let fits = |dst: &Store| dst.name() == src.name() || (may_convert && is_searched(src) && is_searched(dst));
             *chosen = free.iter().position(fits).map(|index| adapt(free.remove(index), src));
         }
     }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::cluster::{Cluster, without_empty_end};
 use super::plan::Plan;
 use super::store::{FIRESTORE, Part, RETENTION, Store, dynamodb_retention};
-use super::uri::{Uri, decode};
+use super::uri::Uri;
 
 /// The keys of `storage:` that say where a backend is, and how to log in to PostgreSQL.
 const ADDRESS: [&str; 7] = ["table_name", "collection_name", "conn_string", FEED, "peers", "prefix", "path"];
@@ -56,14 +56,10 @@ pub(super) fn write(
 }
 
 impl<'a> Draft<'a> {
-    fn replica(&self, source: &Store) -> Option<&'a Store> {
-        // State and events may share a collection, and so an address.
-        let is_state = std::ptr::eq(source, &self.cluster.state);
-        self.plan
-            .pipelines
-            .iter()
-            .find(|pipeline| (pipeline.part == Part::State) == is_state && pipeline.src.address() == source.address())
-            .map(|pipeline| &pipeline.dst)
+    /// State and events may share a collection, and so an address.
+    fn replica(&self, part: Part, source: &Store) -> Option<&'a Store> {
+        let mut all = self.plan.pipelines.iter();
+        all.find(|pipeline| pipeline.part == part && pipeline.src.address() == source.address()).map(|one| &one.dst)
     }
 
     fn read(&self) -> Result<Cluster> {
@@ -105,16 +101,16 @@ impl<'a> Draft<'a> {
     /// Changes the chart's own values for AWS, and adds the gate. All other addresses go into `teleportConfig`.
     fn chart(&mut self, gate_image: Option<&str>) -> Result<()> {
         let Some(chart) = &self.cluster.chart else { return Ok(()) };
-        let name = |source: &Store| match (source, self.replica(source)?) {
+        let name = |part, source: &Store| match (source, self.replica(part, source)?) {
             (Store::DynamoDb(_), Store::DynamoDb(keys)) => keys.str("table_name").map(str::to_owned),
             (_, Store::Objects(uri)) if uri.scheme == "s3" => Some(format!("{}{}", uri.host, uri.path)),
             _ => None,
         };
         let aws = [
             ("region", self.region.clone()),
-            ("backendTable", name(&self.cluster.state)),
-            ("auditLogTable", self.cluster.audit.iter().find_map(name)),
-            ("sessionRecordingBucket", name(&self.cluster.recordings)),
+            ("backendTable", name(Part::State, &self.cluster.state)),
+            ("auditLogTable", self.cluster.audit.iter().find_map(|source| name(Part::Audit, source))),
+            ("sessionRecordingBucket", name(Part::Recordings, &self.cluster.recordings)),
         ];
         for (key, value) in aws.into_iter().filter(|(_, value)| value.is_some()) {
             self.set_value(&["aws", key], &value.into(), false)?;
@@ -151,25 +147,16 @@ impl<'a> Draft<'a> {
 
     /// Teleport finds the old events of its default log only in `log` of its `data_dir`.
     fn data_dir(&mut self) -> Result<()> {
-        let default = self.cluster.audit.first().filter(|_| self.storage("audit_events_uri").is_null());
-        let Some(Store::Objects(log)) = default.and_then(|source| self.replica(source)) else { return Ok(()) };
-        let log = decode(&log.path);
-        match log.trim_end_matches('/').strip_suffix("/log") {
-            Some(folder) => {
-                self.set(&["teleport", "data_dir"], &folder.into())?;
-                self.notes.push(format!(
-                    "its `data_dir` is {folder}; if the cluster has a license.pem in its own, copy that there"
-                ));
-            }
-            None => self
-                .notes
-                .push(format!("it finds old audit events only if {log} is mounted as `log` in its `data_dir`")),
-        }
-        Ok(())
+        let Some(folder) = self.plan.pipelines.iter().find_map(|pipeline| pipeline.dst.data_dir()) else {
+            return Ok(());
+        };
+        self.notes
+            .push(format!("its `data_dir` is {folder}; if the cluster has a license.pem in its own, copy that there"));
+        self.set(&["teleport", "data_dir"], &folder.into())
     }
 
     fn state(&mut self) -> Result<()> {
-        let Some(replica) = self.replica(&self.cluster.state) else { return Ok(()) };
+        let Some(replica) = self.replica(Part::State, &self.cluster.state) else { return Ok(()) };
         let (kind, keys) = match replica {
             _ if self.read()?.state.address() == replica.address() => return Ok(()),
             Store::DynamoDb(keys) => ("dynamodb", keys),
@@ -198,8 +185,15 @@ impl<'a> Draft<'a> {
         let known = self.storage("audit_events_uri");
         let texts =
             known.as_array().map_or(std::slice::from_ref(known), Vec::as_slice).iter().filter_map(Value::as_str);
-        let uris =
-            texts.zip(&self.cluster.audit).map(|(text, source)| self.uri(text, source)).collect::<Result<Vec<_>>>()?;
+        let mut texts: Vec<String> = texts.map(str::to_owned).collect();
+        if let [log] = &self.cluster.audit[..]
+            && let Some(folder) = log.data_dir()
+            && self.replica(Part::Audit, log).is_some_and(|replica| replica.data_dir().is_none())
+        {
+            texts.push(Uri::of_folder(&format!("{folder}/log")).to_string());
+        }
+        let uris = texts.iter().zip(&self.cluster.audit).map(|(text, source)| self.uri(Part::Audit, text, source));
+        let uris = uris.collect::<Result<Vec<_>>>()?;
         match &uris[..] {
             [] => Ok(()),
             [one] if known.is_string() => self.set_storage("audit_events_uri", one.as_str()),
@@ -209,22 +203,22 @@ impl<'a> Draft<'a> {
 
     fn recordings(&mut self) -> Result<()> {
         let source = &self.cluster.recordings;
-        let uri =
-            match (self.storage("audit_sessions_uri").as_str().filter(|text| !text.is_empty()), self.replica(source)) {
-                (Some(text), _) => self.uri(text, source)?,
-                (None, Some(replica @ Store::Objects(uri)))
-                    if self.read()?.recordings.address() != replica.address() =>
-                {
-                    uri.to_string()
-                }
-                (None, _) => return Ok(()),
-            };
+        let uri = match (
+            self.storage("audit_sessions_uri").as_str().filter(|text| !text.is_empty()),
+            self.replica(Part::Recordings, source),
+        ) {
+            (Some(text), _) => self.uri(Part::Recordings, text, source)?,
+            (None, Some(replica @ Store::Objects(uri))) if self.read()?.recordings.address() != replica.address() => {
+                uri.to_string()
+            }
+            (None, _) => return Ok(()),
+        };
         self.set_storage("audit_sessions_uri", uri)
     }
 
     /// Returns the URI of the replica of `source`, with all options in `text` that are no address.
-    fn uri(&mut self, text: &str, source: &Store) -> Result<String> {
-        let (old, replica) = (Uri::parse(text)?, self.replica(source));
+    fn uri(&mut self, part: Part, text: &str, source: &Store) -> Result<String> {
+        let (old, replica) = (Uri::parse(text)?, self.replica(part, source));
         let is_converted = replica.is_some_and(|replica| replica.name() != source.name());
         let retention = replica
             .and_then(Store::retention)
@@ -233,7 +227,7 @@ impl<'a> Draft<'a> {
             (Store::Athena { events, large_events }, _) => {
                 let locations = [("locationS3", Some(events)), ("largeEventsS3", large_events.as_ref())];
                 locations.into_iter().fold(old.clone(), |uri, (key, from)| {
-                    match from.and_then(|from| self.replica(&Store::Objects(from.clone()))) {
+                    match from.and_then(|from| self.replica(part, &Store::Objects(from.clone()))) {
                         Some(Store::Objects(to)) => uri.with(key, Some(&format!("s3://{}{}", to.host, to.path))),
                         _ => uri,
                     }
@@ -259,6 +253,7 @@ impl<'a> Draft<'a> {
                 let uri = LOGIN.into_iter().fold(uri, |uri, key| uri.with_option(key, keys.str(key)));
                 retention.into_iter().fold(uri, Uri::with_retention)
             }
+            (_, Some(Store::Files(keys))) => Uri::of_folder(keys.str("path").unwrap_or_default()),
             (_, Some(Store::Objects(uri))) => uri.clone(),
             _ => return Ok(text.to_owned()),
         };

@@ -74,6 +74,8 @@ pub(crate) enum Store {
     Postgres(Keys),
     Etcd(Keys),
     Sqlite(Keys),
+    /// Audit log files: in `log` of `data_dir`, or in `path`.
+    Files(Keys),
     /// A bucket or a folder.
     Objects(Uri),
     Athena {
@@ -118,7 +120,8 @@ impl Store {
                 let events = bucket("locationS3").ok_or_else(|| Error::config("it lacks `locationS3`"))??;
                 Self::Athena { events, large_events: bucket("largeEventsS3").transpose()? }
             }
-            (Part::Audit, "file") | (Part::Recordings, "file" | "s3" | "gs" | "azblob" | "azblob-http") => {
+            (Part::Audit, "file") => Self::Files(Keys::default().set_text("path", decode(&uri.path))),
+            (Part::Recordings, "file" | "s3" | "gs" | "azblob" | "azblob-http") => {
                 Self::Objects(with_region(uri, storage.str("region")))
             }
             (Part::Audit, "s3") => Self::Athena { events: with_region(uri, storage.str("region")), large_events: None },
@@ -134,6 +137,7 @@ impl Store {
             Self::Postgres(_) => "PostgreSQL",
             Self::Etcd(_) => "etcd",
             Self::Sqlite(_) => "SQLite",
+            Self::Files(_) => "log files",
             Self::Objects(uri) => match uri.scheme.as_str() {
                 "file" => "a folder",
                 "s3" => "S3",
@@ -151,6 +155,11 @@ impl Store {
         keys.str(RETENTION).map_or(Some(Retention::USUAL), Retention::parse)
     }
 
+    /// Returns the `data_dir` whose default log this is.
+    pub(crate) fn data_dir(&self) -> Option<&str> {
+        if let Self::Files(keys) = self { keys.str("data_dir") } else { None }
+    }
+
     /// Returns the type of store, and the values that distinguish it from other stores of that type.
     pub(crate) fn address(&self) -> (&str, Vec<String>) {
         let values = |keys: &Keys, names: &[&str]| -> Vec<String> {
@@ -165,6 +174,10 @@ impl Store {
                 let mut parts = values(keys, &["project_id", "database_id", "collection_name"]);
                 parts.retain(|part| part != "(default)");
                 vec![parts.join("/")]
+            }
+            Self::Files(keys) => {
+                let log = keys.str("data_dir").map(|folder| format!("{folder}/log"));
+                Vec::from_iter(log.or(keys.str("path").map(|path| path.trim_end_matches('/').to_owned())))
             }
             // The name of a bucket is the same in all regions.
             Self::Objects(uri) | Self::Athena { events: uri, .. } => {

@@ -177,8 +177,8 @@ fn missing_keys_mean_teleports_defaults() {
         [
             format!("state, src: {{type: sqlite, path: {dir}/backend}}, dst: {{type: sqlite, path: /mnt/a b/backend}}"),
             format!(
-                "audit, src: {{type: objects, layout: audit_log, uri: file://{dir}/log}}, \
-                 dst: {{type: objects, layout: audit_log, uri: file:///mnt/a%20b/log}}"
+                "audit, src: {{type: files, layout: audit, data_dir: {dir}}}, \
+                 dst: {{type: files, layout: audit, data_dir: /mnt/a b}}"
             ),
             format!(
                 "recordings, src: {{type: objects, layout: recordings, uri: file://{dir}/log/records}}, \
@@ -209,13 +209,16 @@ fn each_audit_store_takes_a_destination_of_its_own_type_first() {
         "audit-2, src: {type: postgresql, layout: audit, conn_string: postgres://a/audit, retention_period: 24h}, \
          dst: {type: postgresql, layout: audit, conn_string: postgresql://b/audit, auth_mode: azure, \
          retention_period: 24h}",
-        "audit-3, src: {type: objects, layout: audit_log, uri: file:///log}, \
-         dst: {type: objects, layout: audit_log, uri: file:///mnt/log}",
+        "audit-3, src: {type: files, layout: audit, path: /log}, \
+         dst: {type: files, layout: audit, path: /mnt/log}",
         "recordings, src: {type: objects, layout: recordings, uri: s3://tapes}, \
          dst: {type: objects, layout: recordings, uri: file:///mnt/log/records}, announced_by: audit-2",
     ];
-    let warnings =
-        ["in stdout", "add `--to-audit` with dynamodb://, firestore:// or postgresql://", "`src` names no region"];
+    let warnings = [
+        "in stdout",
+        "add `--to-audit` with dynamodb://, firestore://, postgresql:// or file://",
+        "`src` names no region",
+    ];
     assert_init(&cluster, "/mnt", &options, &expected, &warnings);
 }
 
@@ -272,7 +275,7 @@ fn bad_input_is_named_without_its_value() {
         (&eks, "", ("state", secret), "cannot read `--to-state`: the URI's password seems to contain `#`"),
         (&eks, "", ("state", "s3://bucket"), "cannot read `--to-state`: the URI must begin with dynamodb://"),
         (&eks, "", ("recordings", "file://mnt/a"), "three slashes"),
-        (&eks, "", ("audit", "file:///mnt"), "no further audit backend to copy to a folder"),
+        (&eks, "", ("audit", "s3://other"), "no further audit backend to copy to Athena"),
         ("teleport: {}", "us-west-2", no_option, "add `--to-state`"),
     ] {
         let error = try_init(cluster, to, &[option]).err().map(|error| error.to_string()).unwrap_or_default();

@@ -68,7 +68,7 @@ pub(super) fn write(plan: &Plan, request: &Request<'_>, enable_streams: bool, fi
         text += &format!("\n  - name: state\n{}{backup}", section("src", &keys(src, &[])));
         warnings.extend(advice("src", src));
     }
-    let announcer = plan.pipelines.iter().find(|pipeline| matches!(pipeline.layout, "audit" | "audit_log"));
+    let announcer = plan.pipelines.iter().find(|pipeline| pipeline.layout == "audit");
     for pipeline in &plan.pipelines {
         let Pipeline { name, part, src, dst, .. } = pipeline;
         let mut notes = pipeline.notes.clone();
@@ -123,11 +123,12 @@ fn backup(BackupRequest { uri, recipient }: &BackupRequest<'_>, files: &[PathBuf
 /// # Errors
 /// Config, if the URI names no backend.
 pub fn side_of(uri: &str, dataset: Dataset) -> Result<Node> {
-    let store = Store::parse(Part::State, uri, &Keys::default())?;
-    if matches!(store, Store::Unsupported(_)) {
-        return Err(Error::config(
-            "it must be sqlite:///DIR, postgresql://…, dynamodb://TABLE?region=… or etcd://HOST/PREFIX",
-        ));
+    let store = Store::parse(if dataset == Dataset::Audit { Part::Audit } else { Part::State }, uri, &Keys::default())?;
+    if matches!(store, Store::Unsupported(_) | Store::Athena { .. }) {
+        let other = if dataset == Dataset::Audit { "file:///DIR" } else { "sqlite:///DIR, etcd://HOST/PREFIX" };
+        return Err(Error::config(format!(
+            "it must be {other}, postgresql://…, dynamodb://TABLE?region=… or firestore://COLLECTION?projectID=…"
+        )));
     }
     let layout = match dataset {
         Dataset::Cluster => "teleport",
@@ -179,6 +180,7 @@ fn keys(store: &Store, more: &[&str]) -> Keys {
         Store::Firestore(keys) => ("firestore", keys.only(&[FIRESTORE, more].concat())),
         Store::Etcd(keys) => ("etcd", keys.only(ETCD)),
         Store::Sqlite(keys) => ("sqlite", keys.only(SQLITE)),
+        Store::Files(keys) => ("files", keys.clone()),
         Store::Objects(uri) => ("objects", Keys::default().set_text("uri", uri.to_string())),
         Store::Athena { .. } | Store::Unsupported(_) => unreachable!("a plan copies only databases and objects"),
     };

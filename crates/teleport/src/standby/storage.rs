@@ -40,7 +40,8 @@ impl Review<'_> {
             )
         }));
         all.extend(self.left_behind(file));
-        if let Some((now, next)) = self.settings.retention().or(retention(&source)).zip(retention(file))
+        if let Some((now, next)) =
+            self.settings.retention().or(retention(&source)).or(retention(&replica)).zip(retention(file))
             && next < now
         {
             all.push(Finding::error(
@@ -121,12 +122,14 @@ pub fn with_audit_settings(mut storage: Value, settings: &ClusterSettings, confi
         for uri in &mut new {
             match uri.scheme.as_str() {
                 "dynamodb" => storage[RETENTION] = dynamodb_retention(retention).into(),
+                "file" => {}
                 _ => *uri = uri.clone().with_retention(retention),
             }
         }
     }
     if !new.is_empty() {
-        let local = old.iter().filter(|uri| ["stdout", "file"].contains(&uri.scheme.as_str()));
+        let has_files = new.iter().any(|uri| uri.scheme == "file");
+        let local = old.iter().filter(|uri| uri.scheme == "stdout" || (uri.scheme == "file" && !has_files));
         storage["audit_events_uri"] = new.iter().chain(local).map(Uri::to_string).collect();
     }
     storage

@@ -1,12 +1,13 @@
 //! A name below a folder, reached without following a symbolic link.
 //!
-//! Another user, such as Teleport's, may write to the folder, and replace a subfolder by a link at any moment. So each
-//! subfolder is opened relative to its parent, and every operation goes through the open subfolder.
+//! Another user, such as a server's, may write to the folder, and replace a subfolder by a link at any moment. So each
+//! subfolder is opened relative to its parent, and every operation goes through the open subfolder. All errors are those
+//! of the system calls.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::fchown;
 use std::path::Path;
 
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags};
@@ -17,20 +18,22 @@ const FOLDER_MODE: u32 = 0o750;
 const FILE_MODE: u32 = 0o640;
 
 /// A name in an open folder. No file of that name has to exist.
-pub(crate) struct Entry {
+pub struct Entry {
     folder: OwnedFd,
     name: String,
 }
 
 impl Entry {
     /// Finds `name`, whose parts are separated by `/`, below `root`. Only `root` may be a link.
-    pub(crate) fn find(root: &Path, name: &str) -> io::Result<Self> {
+    pub fn find(root: &Path, name: &str) -> io::Result<Self> {
         Self::walk(root, name, false)
     }
 
     /// Like [`Entry::find`], but creates the folders that are missing.
-    pub(crate) fn make(root: &Path, name: &str) -> io::Result<Self> {
-        std::fs::DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(root)?;
+    pub fn make(root: &Path, name: &str) -> io::Result<Self> {
+        if let (false, Some(parent), Some(last)) = (root.try_exists()?, root.parent(), root.file_name()) {
+            return Self::make(parent, &format!("{}/{name}", last.to_string_lossy()));
+        }
         Self::walk(root, name, true)
     }
 
@@ -44,7 +47,8 @@ impl Entry {
         for part in parts {
             if creates {
                 match rustix::fs::mkdirat(&entry.folder, &entry.name, Mode::from_raw_mode(FOLDER_MODE)) {
-                    Ok(()) | Err(Errno::EXIST) => {}
+                    Ok(()) => entry.hand_over(&entry.open(OFlags::DIRECTORY)?),
+                    Err(Errno::EXIST) => {}
                     Err(error) => return Err(error.into()),
                 }
             }
@@ -53,9 +57,10 @@ impl Entry {
         Ok(entry)
     }
 
-    /// Opens the file, unless it is a link.
-    pub(crate) fn open(&self, flags: OFlags) -> io::Result<File> {
-        let (flags, mode) = (flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::from_raw_mode(FILE_MODE));
+    /// Opens the file, unless it is a link. Never waits for the other end of a named pipe.
+    pub fn open(&self, flags: OFlags) -> io::Result<File> {
+        let (flags, mode) =
+            (flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::from_raw_mode(FILE_MODE));
         rustix::fs::openat(&self.folder, &self.name, flags, mode).map(File::from).map_err(|error| {
             if self.stat().is_ok_and(|found| FileType::from_raw_mode(found.st_mode) == FileType::Symlink) {
                 io::Error::other(format!(
@@ -68,18 +73,31 @@ impl Entry {
         })
     }
 
+    /// Creates the file and opens it, with further `flags`. Fails with `AlreadyExists` if it exists.
+    pub fn create(&self, flags: OFlags) -> io::Result<File> {
+        self.open(flags | OFlags::CREATE | OFlags::EXCL).inspect(|file| self.hand_over(file))
+    }
+
+    /// Gives a new entry the owner and the group of its folder, as far as that is allowed. Otherwise a server could not
+    /// read what root has written for it.
+    fn hand_over(&self, new: &File) {
+        if let Ok(rustix::fs::Stat { st_uid, st_gid, .. }) = rustix::fs::fstat(&self.folder) {
+            drop(fchown(new, Some(st_uid), Some(st_gid)).or_else(|_| fchown(new, None, Some(st_gid))));
+        }
+    }
+
     /// Returns the status of the entry itself, even if it is a link.
-    pub(crate) fn stat(&self) -> io::Result<rustix::fs::Stat> {
+    fn stat(&self) -> io::Result<rustix::fs::Stat> {
         Ok(rustix::fs::statat(&self.folder, &self.name, AtFlags::SYMLINK_NOFOLLOW)?)
     }
 
     /// Removes the file.
-    pub(crate) fn remove(&self) -> io::Result<()> {
+    pub fn remove(&self) -> io::Result<()> {
         Ok(rustix::fs::unlinkat(&self.folder, &self.name, AtFlags::empty())?)
     }
 
     /// Gives the file the name `to`, and may keep its old name. Fails with `AlreadyExists` if `to` exists.
-    pub(crate) fn publish(&self, to: &Self) -> io::Result<()> {
+    pub fn publish(&self, to: &Self) -> io::Result<()> {
         match rustix::fs::renameat_with(&self.folder, &self.name, &to.folder, &to.name, RenameFlags::NOREPLACE) {
             // NFS does not support `NOREPLACE`, but a hard link also fails if the name exists.
             Err(Errno::INVAL | Errno::NOSYS) => {
@@ -89,9 +107,14 @@ impl Entry {
         }
     }
 
-    /// Replaces `to` by a link to `target` in one step. The link has this entry's name until then.
-    pub(crate) fn link(&self, target: &str, to: &Self) -> io::Result<()> {
-        rustix::fs::symlinkat(target, &self.folder, &self.name)?;
-        Ok(rustix::fs::renameat(&self.folder, &self.name, &to.folder, &to.name)?)
+    /// Renames the file over `to`, durably.
+    pub fn replace(&self, to: &Self) -> io::Result<()> {
+        rustix::fs::renameat(&self.folder, &self.name, &to.folder, &to.name)?;
+        to.parent()?.sync_all()
+    }
+
+    /// Opens the folder that holds the entry.
+    pub fn parent(&self) -> io::Result<File> {
+        Ok(rustix::fs::openat(&self.folder, ".", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?.into())
     }
 }

@@ -1,0 +1,40 @@
+//! Teleport's audit log files: each server appends one line of JSON for each event to the file of the day.
+//!
+//! | file | what |
+//! |---|---|
+//! | `settings` | reads the configuration; opens a side, and checks it |
+//! | `audit` | lines as events; pure |
+//! | `folder` | lists the files, and reads their lines |
+//! | `store`, `index` | reads all lines; finds the line of an event |
+//! | `source` | follows the files as they grow |
+//! | `sink` | appends to files of its own, and keeps the records of pipelines |
+//!
+//! Source of the format: `lib/events/filelog.go` and `auditlog.go` in Teleport.
+//!
+//! Of driftless, this crate uses only `driftless-core`. Start at [`REGISTRATION`].
+#![warn(unreachable_pub)]
+
+mod audit;
+mod folder;
+mod index;
+mod settings;
+mod sink;
+mod source;
+mod store;
+
+use std::sync::Arc;
+
+use driftless_core::endpoint::Registration;
+use driftless_core::error::Error;
+use driftless_core::model::Backend;
+pub use settings::Options;
+
+/// What a program needs to offer this backend.
+pub const REGISTRATION: Registration = Registration {
+    backend: Backend("files"),
+    aliases: &["file"],
+    read: settings::read,
+    codec: |_| Err(Error::config("cannot read a cluster's state: log files hold only audit events")),
+    raw: Some(|_| Arc::new(audit::EventLines::default())),
+    events: Some(|| Ok(Arc::new(audit::EventLines::default()))),
+};

@@ -1,0 +1,260 @@
+//! Appends events to files of driftless' own, which Teleport searches beside its own.
+//!
+//! A folder has no transactions. Under a file lock, a commit appends the events that the log lacks, syncs them, and then
+//! replaces the file with the records. After a crash in between, the commit comes again, and finds its events. That is
+//! enough, because no event ever changes.
+
+use std::collections::{BTreeMap, HashSet};
+use std::fs::{File, TryLockError};
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use driftless_core::control::ControlStore;
+use driftless_core::entry::Entry;
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::failpoint;
+use driftless_core::ledger::{CommitState, Takeover, refuse_if_claimed, refuse_neighbours};
+use driftless_core::model::{
+    Changes, Claim, Commit, Finding, LaneRecord, Op, PipelineId, PipelineRecord, Table, document,
+};
+use driftless_core::sink::{Limits, Sink, Writer};
+use driftless_core::source::Fut;
+use rustix::fs::{Access, OFlags};
+use serde::{Deserialize, Serialize};
+
+use crate::audit;
+use crate::folder::{OWN, blocking, end_of_lines, failed};
+use crate::store::LogStore;
+
+// Plain files, because Teleport's search fails if it cannot open a subfolder.
+const RECORDS: &str = ".driftless.json";
+const NEXT_RECORDS: &str = ".driftless.new";
+const LOCK: &str = ".driftless.lock";
+/// LIMIT: a commit syncs one file for each day of its events, so it should be large.
+const LIMITS: Limits = Limits { changes: 10_000, bytes: 4 << 20, stage: false, in_flight: 1 };
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Records {
+    control: Option<String>,
+    pipelines: BTreeMap<String, (PipelineRecord, Vec<LaneRecord>)>,
+}
+
+impl Records {
+    fn pipeline(&self, name: &PipelineId) -> Option<PipelineRecord> {
+        self.pipelines.get(name.as_str()).cloned().map(|(manifest, lanes)| PipelineRecord { lanes, ..manifest })
+    }
+
+    fn takeover(&self, claim: &Claim) -> Result<Takeover> {
+        let known = self.pipeline(&claim.pipeline);
+        refuse_neighbours(claim, "the log", self.pipelines.keys().filter(|_| known.is_none()))?;
+        Takeover::of(claim, "", known.as_ref(), false)
+    }
+
+    /// Returns a lane, if it still has this epoch.
+    fn lane(&mut self, pipeline: &PipelineId, lane: u16, epoch: u64) -> Result<&mut LaneRecord> {
+        let lost = || Error::new(Fault::StageLost, "cannot write to the log: it has lost the record of the pipeline");
+        let lane = self.pipelines.get_mut(pipeline.as_str()).ok_or_else(lost)?.1.get_mut(usize::from(lane));
+        let fenced = || Error::fenced("cannot write to the log: another process has claimed the lane");
+        lane.filter(|lane| lane.epoch == epoch).ok_or_else(fenced)
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct LogSink {
+    pub(crate) store: LogStore,
+    /// The subfolder for new files, with its slash; empty for the folder itself.
+    pub(crate) subfolder: &'static str,
+    /// How long another process may hold the lock.
+    pub(crate) patience: Duration,
+    /// Set once this process has had the lock.
+    pub(crate) was_locked: Arc<OnceLock<()>>,
+}
+
+impl LogSink {
+    /// Opens or creates a file.
+    fn open(&self, name: &str) -> io::Result<(Entry, File)> {
+        let (entry, flags) = (Entry::make(&self.store.root, name)?, OFlags::RDWR | OFlags::APPEND);
+        let file = entry
+            .create(flags)
+            .or_else(|error| if error.kind() == ErrorKind::AlreadyExists { entry.open(flags) } else { Err(error) })?;
+        Ok((entry, file))
+    }
+
+    fn records(&self) -> Result<Records> {
+        let (mut bytes, path) = (Vec::new(), self.store.root.join(RECORDS));
+        match Entry::find(&self.store.root, RECORDS)
+            .and_then(|entry| entry.open(OFlags::RDONLY)?.read_to_end(&mut bytes))
+        {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Records::default()),
+            read => read.map_err(failed("read", &path))?,
+        };
+        let is_whole =
+            |all: &Records| all.pipelines.values().all(|(one, lanes)| lanes.len() == usize::from(one.scope.lanes));
+        let records = document::decode(&bytes).and_then(|all| Some(all).filter(is_whole).ok_or_else(document::damaged));
+        records.map_err(|error| error.during(format!("read {}", path.display())))
+    }
+
+    fn read(&self) -> Fut<'static, Records> {
+        let sink = self.clone();
+        blocking(move || sink.records())
+    }
+
+    fn lock(&self) -> io::Result<File> {
+        if self.was_locked.get().is_some() && !self.store.root.join(LOCK).try_exists()? {
+            let gone = "the folder was unmounted or replaced during the run; mount it again, or restart driftless";
+            return Err(io::Error::new(ErrorKind::StaleNetworkFileHandle, gone));
+        }
+        let (lock, begun) = (self.open(LOCK)?.1, Instant::now());
+        self.was_locked.get_or_init(|| ());
+        loop {
+            match lock.try_lock() {
+                Err(TryLockError::WouldBlock) if begun.elapsed() < self.patience => {
+                    std::thread::sleep(Duration::from_millis(2));
+                }
+                Err(TryLockError::WouldBlock) => {
+                    return Err(io::Error::new(ErrorKind::TimedOut, "another process keeps the log locked; stop it"));
+                }
+                locked => return Ok(locked.map(|()| lock)?),
+            }
+        }
+    }
+
+    /// Lets `edit` change the records under the lock. Creates the folder if it is missing.
+    fn edit<T: Send + 'static>(
+        &self,
+        edit: impl FnOnce(&mut Records) -> Result<T> + Send + 'static,
+    ) -> Fut<'static, T> {
+        let sink = self.clone();
+        blocking(move || {
+            let (root, failed) = (&sink.store.root, failed("write to", &sink.store.root));
+            let (_lock, before) = (sink.lock().map_err(&failed)?, sink.records()?);
+            let mut records = before.clone();
+            let result = edit(&mut records)?;
+            let write = || {
+                let next = Entry::find(root, NEXT_RECORDS)?;
+                drop(next.remove());
+                let mut file = next.create(OFlags::WRONLY)?;
+                file.write_all(document::encode(&records).as_bytes()).and_then(|()| file.sync_data())?;
+                next.replace(&Entry::find(root, RECORDS)?)
+            };
+            if records == before { Ok(result) } else { write().map(|()| result).map_err(failed) }
+        })
+    }
+
+    /// Appends each event that the log lacks to the file of its day. A log only grows, so deletes have no effect.
+    fn append(&self, changes: &Changes) -> Result<()> {
+        let (mut ids, mut events, mut seen) = (Vec::new(), Vec::new(), HashSet::new());
+        for row in changes.iter().filter(|row| row.op == Op::Put && seen.insert(row.key)) {
+            let day = audit::event(row.body).and_then(|event| audit::day(event.time));
+            events.push((day.ok_or_else(|| Error::bug("cannot write to the log: a row is no event"))?, row.body));
+            ids.push(row.key);
+        }
+        // A server writes an event after it has happened, but its clock may be behind.
+        let Some(since) = events.iter().map(|(day, _)| day.yesterday().unwrap_or(*day)).min() else { return Ok(()) };
+        let mut days = BTreeMap::<_, Vec<u8>>::new();
+        for ((day, line), known) in events.into_iter().zip(self.store.find(since, &ids)?) {
+            if known.is_none_or(|known| !audit::is_same(&known, line)) {
+                days.entry(day).or_default().extend(line.iter().chain(b"\n"));
+            }
+        }
+        days.into_iter().try_for_each(|(day, lines)| {
+            let name = format!("{}{day}{OWN}", self.subfolder);
+            self.extend(&name, &lines).map_err(failed("write", self.store.root.join(&name)))
+        })
+    }
+
+    fn extend(&self, name: &str, lines: &[u8]) -> io::Result<()> {
+        let (entry, mut file) = self.open(name)?;
+        // A crash or a full disk may have left half a line.
+        let size = end_of_lines(&file, file.metadata()?.len())?;
+        file.set_len(size).and_then(|()| file.write_all(lines)).and_then(|()| file.sync_data())?;
+        failpoint::reach("log-appended");
+        if size == 0 { entry.parent()?.sync_all() } else { Ok(()) }
+    }
+}
+
+impl Sink for LogSink {
+    fn limits(&self) -> Limits {
+        LIMITS
+    }
+
+    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
+        Box::pin(async { Ok(self.read().await?.pipeline(pipeline)) })
+    }
+
+    fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
+        let (sink, claim) = (self.clone(), claim.clone());
+        self.edit(move |records| {
+            let Takeover { record, lane, .. } = records.takeover(&claim)?;
+            records.pipelines.insert(claim.pipeline.to_string(), (record.clone(), record.lanes));
+            let writer = LogWriter { sink, pipeline: claim.pipeline, lane: claim.lane, epoch: lane.epoch };
+            Ok((lane, Box::new(writer) as Box<dyn Writer>))
+        })
+    }
+
+    fn keepalive<'a>(&'a self, pipeline: &'a PipelineId, lane: u16, epoch: u64) -> Fut<'a, ()> {
+        let (impatient, pipeline) = (Self { patience: Duration::ZERO, ..self.clone() }, pipeline.clone());
+        impatient.edit(move |records| records.lane(&pipeline, lane, epoch).map(|lane| lane.keepalive += 1))
+    }
+
+    fn preflight<'a>(&'a self, claim: &'a Claim, _: &'a [Arc<Table>], _: bool) -> Fut<'a, Vec<Finding>> {
+        Box::pin(async {
+            self.check_writable().await?;
+            self.read().await?.takeover(claim).map(|_| Vec::new())
+        })
+    }
+
+    fn forget<'a>(&'a self, pipeline: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
+        let (pipeline, seen) = (pipeline.clone(), seen.clone());
+        self.edit(move |records| {
+            records.pipeline(&pipeline).iter().try_for_each(|now| refuse_if_claimed(&pipeline, &seen, now))?;
+            records.pipelines.remove(pipeline.as_str());
+            Ok(())
+        })
+    }
+}
+
+struct LogWriter {
+    sink: LogSink,
+    pipeline: PipelineId,
+    lane: u16,
+    epoch: u64,
+}
+
+impl Writer for LogWriter {
+    fn stage<'a>(&'a mut self, _: &'a Arc<Changes>) -> Fut<'a, ()> {
+        Box::pin(async { Err(Error::bug("cannot stage changes: a log has no transactions")) })
+    }
+
+    fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
+        let (sink, pipeline, lane, epoch) = (self.sink.clone(), self.pipeline.clone(), self.lane, self.epoch);
+        self.sink.edit(move |records| {
+            let lane = records.lane(&pipeline, lane, epoch)?;
+            if CommitState::of(lane.number, commit.number, commit.number)? == CommitState::Next {
+                sink.append(&commit.changes)?;
+                (lane.number, lane.checkpoint) = (commit.number, commit.checkpoint_after(&lane.checkpoint));
+            }
+            Ok(())
+        })
+    }
+}
+
+impl ControlStore for LogSink {
+    fn load(&self) -> Fut<'_, Option<String>> {
+        Box::pin(async { Ok(self.read().await?.control) })
+    }
+
+    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool> {
+        let (seen, new) = (seen.map(str::to_owned), new.to_owned());
+        self.edit(move |records| Ok((records.control == seen).then(|| records.control = Some(new)).is_some()))
+    }
+
+    fn check_writable(&self) -> Fut<'_, ()> {
+        let root = self.store.root.clone();
+        blocking(move || {
+            let nearest = root.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(&root).join(".");
+            rustix::fs::access(nearest, Access::WRITE_OK).map_err(|error| failed("write to", &root)(error.into()))
+        })
+    }
+}

@@ -1,0 +1,187 @@
+//! Follows log files as they grow. Each series of files is a partition, and each line a transaction.
+//!
+//! Only the newest file of a series should grow. If an earlier one does, or if the file of a position was cut,
+//! rewritten or removed, that is a gap. Removing earlier files is none.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::time::Duration;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Checkpoint, Op, PartitionId, Position, Steps};
+use driftless_core::pool::Pool;
+use driftless_core::source::{Fut, Source, Tail};
+use driftless_core::tail::TaskTail;
+use driftless_core::timing::wall_clock;
+use jiff::civil::Date;
+use tokio::sync::mpsc::Sender;
+
+use crate::audit;
+use crate::folder::{self, LogFile, blocking, end_of_lines, fingerprint};
+use crate::store::LogStore;
+
+/// A point between two lines of a series.
+#[derive(Clone, Copy)]
+struct Bookmark {
+    day: Date,
+    offset: u64,
+    /// Bytes in the earlier files of the series.
+    earlier: u64,
+    fingerprint: u64,
+}
+
+impl Bookmark {
+    fn new(series: &[LogFile], day: Date, file: &File, offset: u64) -> io::Result<Self> {
+        let earlier = series.iter().take_while(|file| file.day < day).map(|file| file.size).sum();
+        Ok(Self { day, offset, earlier, fingerprint: fingerprint(file, offset)? })
+    }
+
+    fn position(self) -> Position {
+        Position::at(format!("{}/{:015}/{:015}/{}", self.day, self.offset, self.earlier, self.fingerprint))
+    }
+
+    fn of(position: &Position) -> Option<Self> {
+        let mut parts = str::from_utf8(position.boundary()?).ok()?.split('/');
+        let (day, mut number) = (parts.next()?.parse().ok()?, || parts.next()?.parse().ok());
+        Some(Self { day, offset: number()?, earlier: number()?, fingerprint: number()? })
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct LogSource {
+    pub(crate) store: LogStore,
+    /// The pause between two looks at a quiet log.
+    pub(crate) pause: Duration,
+}
+
+/// A log has no id, so a partition's name has no lineage. The fingerprint of a position stands in for it.
+fn partition(series: &str) -> PartitionId {
+    PartitionId::new(format!("log/{series}"))
+}
+
+fn each_series(files: &[LogFile]) -> impl Iterator<Item = (PartitionId, &[LogFile])> {
+    files.chunk_by(|one, next| one.series == next.series).map(|series| (partition(&series[0].series), series))
+}
+
+impl Source for LogSource {
+    fn head(&self) -> Fut<'_, Checkpoint> {
+        let root = self.store.root.clone();
+        blocking(move || {
+            let end = |(partition, series): (_, &[LogFile])| {
+                let last = &series[series.len() - 1];
+                let end =
+                    last.read(&root, |file| Bookmark::new(series, last.day, file, end_of_lines(file, last.size)?))?;
+                Ok((partition, end.position()))
+            };
+            let head: Checkpoint = each_series(&folder::list(&root)?.files).map(end).collect::<Result<_>>()?;
+            Ok(if head.is_empty() { Checkpoint::from_iter([(partition("00:00:00"), Position::Start)]) } else { head })
+        })
+    }
+
+    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+        self.head()
+    }
+
+    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+        let read: HashMap<_, _> =
+            from.tail().iter().filter_map(|(partition, at)| Some((partition.clone(), Bookmark::of(at)?))).collect();
+        let sent = read.iter().map(|(partition, at)| (partition.clone(), at.position())).collect();
+        let (mut follower, pool) = (Follower { source: self.clone(), read, sent }, pool.clone());
+        Box::pin(async {
+            let follower = blocking(move || follower.list().map(|_| follower)).await?;
+            let follow = |out| async move {
+                if let Err(error) = follower.follow(&pool, &out).await {
+                    drop(out.send(Err(error)).await);
+                }
+            };
+            Ok(Box::new(TaskTail::start(follow, || {})) as Box<dyn Tail>)
+        })
+    }
+}
+
+struct Follower {
+    source: LogSource,
+    /// How far each series was read. Unlike `sent`, this takes removed files into account.
+    read: HashMap<PartitionId, Bookmark>,
+    sent: Checkpoint,
+}
+
+impl Follower {
+    async fn follow(mut self, pool: &Pool, out: &Sender<Result<Batch>>) -> Result<()> {
+        loop {
+            let (fill_bytes, mut is_quiet) = (pool.batch_bytes(), true);
+            let mut files;
+            (files, self) = blocking(move || Ok((self.list()?, self))).await?;
+            while let Some((partition, count)) = each_series(&files).last().map(|(name, series)| (name, series.len())) {
+                let (series, mut batch) = (files.split_off(files.len() - count), pool.take().await);
+                batch.begin(&partition, self.sent.get(&partition).clone(), Steps::Ordinal);
+                (batch, self) = blocking(move || Ok((self.fill(&series, batch, fill_bytes)?, self))).await?;
+                if batch.upto() > batch.base() {
+                    is_quiet &= batch.bytes() < fill_bytes;
+                    self.sent.advance(&partition, batch.upto());
+                    out.send(Ok(batch)).await.map_err(|_| Error::stopped())?;
+                }
+            }
+            if is_quiet {
+                tokio::time::sleep(self.source.pause).await;
+            }
+        }
+    }
+
+    /// Lists the files, and proves that each series goes on where it was left.
+    fn list(&mut self) -> Result<Vec<LogFile>> {
+        let root = &self.source.store.root;
+        let lost = |what: String| Error::position_lost(format!("cannot follow the log in {}: {what}", root.display()));
+        let files = folder::list(root)?.files;
+        if files.iter().all(|file| file.size == 0) && self.read.values().any(|at| at.offset + at.earlier > 0) {
+            // The next event may end this, so it must not end the pipeline as an empty source would.
+            let what = "it has become empty; check its mount, or wait for the next event";
+            return Err(Error::transient(format!("cannot follow the log in {}: {what}", root.display())));
+        }
+        for (partition, series) in each_series(&files) {
+            let Some(known) = self.read.get_mut(&partition) else { continue };
+            let day = known.day;
+            let file = series.iter().find(|file| file.day == day && file.size >= known.offset);
+            let file = file.ok_or_else(|| lost(format!("a file of {day} was cut or removed")))?;
+            *known = match file.read(root, |file| Bookmark::new(series, day, file, known.offset))? {
+                now if now.fingerprint != known.fingerprint => {
+                    return Err(lost(format!("{} was rewritten", file.name)));
+                }
+                now if now.earlier > known.earlier => {
+                    return Err(lost(format!("a file before {} has grown", file.name)));
+                }
+                now => now,
+            };
+        }
+        Ok(files)
+    }
+
+    fn fill(&mut self, series: &[LogFile], mut batch: Batch, fill_bytes: usize) -> Result<Batch> {
+        let (store, known) = (&self.source.store, self.read.get(&batch.partition).copied());
+        let (table, now) = (batch.table(&store.table), wall_clock());
+        for file in series.iter().filter(|file| known.is_none_or(|known| file.day >= known.day)) {
+            let start = known.filter(|known| known.day == file.day).map_or(0, |known| known.offset);
+            let reached = file.read(&store.root, |opened| {
+                let mut lines = file.lines(opened, start)?;
+                loop {
+                    let line = lines.next()?;
+                    line.iter()
+                        .for_each(|line| batch.push(Op::Put, false, table, audit::id(line).as_bytes(), line, now));
+                    let reached = Bookmark::new(series, file.day, opened, lines.offset)?;
+                    if reached.position() > *batch.upto() {
+                        batch.resume_at(reached.position());
+                    }
+                    if line.is_none() || batch.bytes() >= fill_bytes {
+                        return Ok(reached);
+                    }
+                }
+            })?;
+            self.read.insert(batch.partition.clone(), reached);
+            if batch.bytes() >= fill_bytes {
+                break;
+            }
+        }
+        Ok(batch)
+    }
+}

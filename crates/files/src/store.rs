@@ -1,0 +1,109 @@
+//! Reads the lines of all log files, as the rows of one table.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use driftless_core::endpoint::Side;
+use driftless_core::error::Result;
+use driftless_core::model::{Batch, Op, Position, Steps, Table, document};
+use driftless_core::source::Fut;
+use driftless_core::store::{Range, Store};
+use jiff::civil::Date;
+use parking_lot::Mutex;
+
+use crate::audit;
+use crate::folder::{self, LogFile, blocking, failed};
+use crate::index::Index;
+
+#[derive(Clone)]
+pub(crate) struct LogStore {
+    pub(crate) root: PathBuf,
+    pub(crate) table: Arc<Table>,
+    side: Side,
+    index: Arc<Mutex<Index>>,
+}
+
+impl LogStore {
+    pub(crate) fn new(root: &Path, side: Side, state_dir: &Path) -> Self {
+        Self { root: root.to_owned(), table: Arc::default(), side, index: Arc::new(Index::new(root, state_dir).into()) }
+    }
+
+    /// Lists the files; `None` for a destination that does not exist yet.
+    fn files(&self) -> Result<Option<Vec<LogFile>>> {
+        if self.side == Side::Sink && !self.root.try_exists().map_err(failed("open", &self.root))? {
+            return Ok(None);
+        }
+        Ok(Some(folder::list(&self.root)?.files))
+    }
+
+    /// See [`Index::find`].
+    pub(crate) fn find(&self, since: Date, ids: &[&[u8]]) -> Result<Vec<Option<Vec<u8>>>> {
+        self.index.lock().find(&self.files()?.unwrap_or_default(), since, ids)
+    }
+
+    /// Reads a page. A row's cursor is the name of its file, and the offset after its line.
+    fn page(&self, after: &Position, mut batch: Batch, fill_bytes: usize) -> Result<Batch> {
+        let cursor = String::from_utf8_lossy(after.boundary().unwrap_or_default());
+        let (name, offset) = cursor.rsplit_once('+').unwrap_or(("", "0"));
+        let offset = offset.parse().map_err(|_| document::damaged())?;
+        let (mut files, table) = (self.files()?.unwrap_or_default(), batch.table(&self.table));
+        files.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        batch.steps = Steps::Cursor;
+        for file in files.iter().filter(|file| *file.name >= *name) {
+            let last = file.read(&self.root, |opened| {
+                let mut lines = file.lines(opened, if file.name == name { offset } else { 0 })?;
+                while let Some(line) = lines.next()? {
+                    let cursor = format!("{}+{:015}", file.name, lines.offset);
+                    batch.push_scanned(table, audit::id(&line).as_bytes(), &line, cursor.as_bytes());
+                    if batch.bytes() >= fill_bytes {
+                        return Ok(Some(cursor));
+                    }
+                }
+                Ok(None)
+            })?;
+            if let Some(cursor) = last {
+                batch.resume_at(Position::at(cursor));
+                return Ok(batch);
+            }
+        }
+        batch.resume_at(Position::End);
+        Ok(batch)
+    }
+}
+
+impl Store for LogStore {
+    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+        let store = self.clone();
+        blocking(move || Ok(Vec::from_iter(store.files()?.map(|_| store.table))))
+    }
+
+    fn ranges(&self, _: usize) -> Fut<'_, Vec<Range>> {
+        Box::pin(async {
+            Ok(self.tables().await?.into_iter().map(|table| Range { name: "lines".into(), table }).collect())
+        })
+    }
+
+    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+        Box::pin(async { Ok(Range { name: name.to_owned(), table: Arc::clone(&self.table) }) })
+    }
+
+    fn scan<'a>(&'a self, _: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
+        let (store, after) = (self.clone(), after.clone());
+        blocking(move || store.page(&after, batch, fill_bytes))
+    }
+
+    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], mut batch: Batch) -> Fut<'a, Batch> {
+        let (store, table, keys) =
+            (self.clone(), batch.table(table), Vec::from_iter(keys.iter().map(|key| key.to_vec())));
+        blocking(move || {
+            let mut ids: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
+            // A log may repeat a line, and then so does a page of it.
+            ids.sort_unstable();
+            ids.dedup();
+            for (id, line) in ids.iter().zip(store.find(Date::MIN, &ids)?) {
+                line.iter().for_each(|line| batch.push(Op::Put, false, table, id, line, 0));
+            }
+            Ok(batch)
+        })
+    }
+}
