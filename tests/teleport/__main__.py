@@ -10,12 +10,13 @@ from failover import Brake, DynamoDb, Kafka, Rotation, Sqlite
 from firestore import FromFirestore, ToFirestore
 from release import Release  # Needs no Teleport, so it is a proof of its own in scripts/prove.sh.
 from lab import Lab  # noqa: F401 (runs only by name, because it needs root and Compose)
+from standalone import Standalone
 from test_cluster import TestCluster
 from two_servers import ThreeReaders, TwoServers
 from undo import Undo
 
 PROOFS = (Sqlite, DynamoDb, Rotation, Brake, Backup, Undo, Kafka, TestCluster, Chart, Eks, TwoServers, ThreeReaders,
-          FromFirestore, ToFirestore)
+          FromFirestore, ToFirestore, Standalone)
 
 sandbox.isolate()
 unittest.main(defaultTest=[proof.__name__ for proof in PROOFS], verbosity=2)
