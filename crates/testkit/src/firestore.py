@@ -1,6 +1,8 @@
 # Makes calls of Google's Firestore client: one JSON line for each request and response. Bytes are {"bytes": "<hex>"}.
 import datetime, functools, json, sys, threading, time
 
+from google.api_core.exceptions import Cancelled
+from google.api_core.retry import Retry, if_exception_type
 from google.cloud import firestore
 from google.cloud.firestore_v1._helpers import decode_dict
 from google.cloud.firestore_v1.base_query import FieldFilter
@@ -13,7 +15,8 @@ def write(collection, documents):
     batch = collection._client.batch()
     for name, fields in documents:
         batch.delete(collection.document(name)) if fields is None else batch.set(collection.document(name), fields)
-    batch.commit()
+    # The emulator fails a commit if the process of a listener is being killed. These writes can be repeated.
+    batch.commit(retry=Retry(if_exception_type(Cancelled)))
 
 
 def read(collection, prefix, at=None):
