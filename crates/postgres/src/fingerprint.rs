@@ -4,7 +4,7 @@
 //! - A table was taken out of the publication and added again. The changes in between never arrive.
 //! - A schema change altered the values of existing rows, and the server streams no row changes for it. Examples:
 //!   `alter column … type … using …` with the same type, a column that was dropped and added again, two columns that
-//!   swapped names, a renamed enum label.
+//!   swapped names, a renamed enum label, a partition that was attached, detached, dropped or truncated.
 //!
 //! So driftless compares a table's current fingerprint with its fingerprint at the last copy. If row changes may be
 //! missing, that is a gap: driftless then compares all tables of the destination with the source.
@@ -13,23 +13,27 @@
 //! - A change that driftless applies to the destination is not a gap: a column added without a table rewrite, a new
 //!   enum label, `TRUNCATE`.
 //! - A change that leaves all values as they are is not a gap: `VACUUM FULL`, `CLUSTER`, `pg_repack`, a new default.
+//!   But a rewrite of a partition is one, because it looks like a `TRUNCATE` of that partition alone.
 //! - Dropping a column, renaming it or changing its type is not a gap. Such a change stops the stream until an operator
 //!   repeats it at the destination.
 //! - If in doubt, a change counts as a gap.
 //! - Only parts that both fingerprints have are compared.
 //!
-//! A fingerprint is a text of parts, `<letter>:<value>`, separated by semicolons. Each name in it is hashed to four
-//! hexadecimal digits:
+//! A fingerprint is a text of parts, `<letter>:<value>`, separated by semicolons. Objects appear with their ids, and
+//! the names of columns and labels as hashes of 64 bits:
 //!
 //! | part | holds |
 //! |---|---|
 //! | `p` | how the table is published |
 //! | `c` | columns by `attnum`, separated by commas: name and type, `+` if the catalog holds its value for older rows |
 //! | `h` | object id of the table or its first partition, number of its file, object id of its TOAST table |
+//! | `l` | [`Shape::partitions`], each followed by a comma, or `,` for none |
 //! | `a` | the last transaction that altered a column |
 //! | `e` | the table's enums, separated by commas: `<type>=` and the labels in their order, separated by dots |
 
-use uuid::Uuid;
+use std::collections::BTreeSet;
+
+use sha2::{Digest as _, Sha256};
 
 use crate::shape::{Shape, UserTypeKind};
 
@@ -40,28 +44,34 @@ pub(crate) fn of(shape: &Shape) -> String {
         let attnum = usize::try_from(column.number).unwrap_or_default();
         columns.resize(columns.len().max(attnum + 1), String::new());
         let kept = if column.older.is_some() { "+" } else { "" };
-        columns[attnum] =
-            short_hash(&column.name) + &short_hash(&format!("{}.{}", column.type_oid, column.typmod)) + kept;
+        columns[attnum] = format!("{}={}.{}{kept}", hash(&column.name), column.type_oid, column.typmod);
     }
     let altered = shape.columns.iter().map(|column| column.altered);
     let altered = altered.reduce(|newest, one| if precedes(newest, one) { one } else { newest }).unwrap_or_default();
     let enums = shape.types.iter().filter_map(|one| match &one.kind {
         UserTypeKind::Enum(labels) => {
-            let labels: Vec<String> = labels.iter().map(|label| short_hash(label)).collect();
-            Some(format!("{}={}", short_hash(&format!("{}.{}", one.schema, one.name)), labels.join(".")))
+            let labels: Vec<String> = labels.iter().map(|label| hash(label)).collect();
+            Some(format!("{}={}", one.oid, labels.join(".")))
         }
         _ => None,
     });
     let enums = enums.collect::<Vec<_>>().join(",");
     let heap = shape.heap.map(|number| number.to_string()).join(".");
-    let parts =
-        [("p", &shape.published), ("c", &columns.join(",")), ("h", &heap), ("a", &altered.to_string()), ("e", &enums)];
+    let partitions = shape.partitions.join(",") + ",";
+    let parts = [
+        ("p", &shape.published),
+        ("c", &columns.join(",")),
+        ("h", &heap),
+        ("l", &partitions),
+        ("a", &altered.to_string()),
+        ("e", &enums),
+    ];
     let parts = parts.iter().filter(|(_, value)| !value.is_empty());
     parts.map(|(letter, value)| format!("{letter}:{value}")).collect::<Vec<_>>().join(";")
 }
 
-fn short_hash(name: &str) -> String {
-    format!("{:04x}", Uuid::new_v5(&Uuid::NAMESPACE_OID, name.as_bytes()).as_fields().1)
+fn hash(name: &str) -> String {
+    hex::encode(&Sha256::digest(name)[..8])
 }
 
 /// Whether transaction `first` is older than transaction `second`. Transaction numbers wrap around after 2^32.
@@ -82,6 +92,7 @@ pub(crate) fn is_gapless(before: &str, now: &str) -> bool {
     };
     let is_gap = differs("p", |before, now| before != now)
         || differs("c", has_moved_column)
+        || differs("l", has_regrouped_rows)
         || differs("e", has_renamed_label)
         || rewrite == Rewrite::Alter && differs("a", is_newer)
         || rewrite != Rewrite::None && differs("c", has_backfilled_column);
@@ -118,6 +129,13 @@ impl Rewrite {
     }
 }
 
+/// Whether a partition has left with its rows, was rewritten, or has come with rows.
+fn has_regrouped_rows(before: &str, now: &str) -> bool {
+    let [old, new] =
+        [before, now].map(|all| all.split(',').map(|one| one.trim_end_matches('+')).collect::<BTreeSet<_>>());
+    !old.is_subset(&new) || now.split(',').any(|one| !one.ends_with('+') && !old.contains(one))
+}
+
 fn is_newer(before: &str, now: &str) -> bool {
     precedes(before.parse().unwrap_or(0), now.parse().unwrap_or(0))
 }
@@ -126,7 +144,7 @@ fn is_newer(before: &str, now: &str) -> bool {
 /// rows older than the column do not store its value: the catalog holds one value for them all.
 fn columns(part: &str) -> Vec<(&str, &str, bool)> {
     fn column(text: &str) -> (&str, &str, bool) {
-        let (name, rest) = text.split_at_checked(4).unwrap_or((text, ""));
+        let (name, rest) = text.split_once('=').unwrap_or((text, ""));
         (name, rest.trim_end_matches('+'), rest.ends_with('+'))
     }
     part.split(',').map(column).collect()

@@ -45,8 +45,10 @@ pub struct Shape {
     pub key_index: String,
     /// Columns that the server computes.
     pub generated: Vec<Generated>,
-    /// Number of partitions on all levels; 0 for a table that is not partitioned.
-    pub partitions: usize,
+    /// The partitions on all levels, each as `<object id>.<file number>.<transaction that attached it>`. A `+` follows
+    /// if all its rows were written after it was attached. Not serialized.
+    #[serde(skip)]
+    pub partitions: Vec<String>,
     /// Which columns of the old row the stream carries (`pg_class.relreplident`).
     pub identity: Identity,
     /// The index that `REPLICA IDENTITY USING INDEX` names.
@@ -229,6 +231,9 @@ pub struct Sequence {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UserType {
+    /// Object id. Not serialized.
+    #[serde(skip)]
+    pub oid: u32,
     /// Schema, not quoted.
     pub schema: String,
     /// Name, not quoted.

@@ -5,7 +5,7 @@ use driftless_testkit::program::Site;
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 
-fn route(name: &str) -> (PgDb, PgDb, Site) {
+pub(super) fn route(name: &str) -> (PgDb, PgDb, Site) {
     let (source, sink) = (PgDb::empty(pg::primary(), name), PgDb::empty(pg::secondary(), name));
     let yaml = format!(
         "name: {name}\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
@@ -81,4 +81,86 @@ fn changes_of_a_parent_table_do_not_affect_its_children() {
     alike("all rows");
     assert_eq!(sink.run("select count(*) from c"), "3");
     assert!(program.stop(PATIENCE).success());
+}
+
+/// Waits until `sql` gives the same result on both sides.
+pub(super) fn until_alike((source, sink, site): &(PgDb, PgDb, Site), sql: &str) {
+    site.wait(sql, PATIENCE, || sink.server.try_psql(&sink.name, sql).ok() == Some(source.run(sql)));
+}
+
+#[test]
+fn other_tables_continue_when_one_is_dropped() {
+    let route @ (source, _, site) = &route("dropped");
+    for table in ["t", "seen", "unseen"] {
+        source.run(&format!("create table {table} (id int primary key); insert into {table} values (1)"));
+    }
+    let program = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    source.run("delete from seen; drop table seen; insert into t values (2)");
+    until_alike(route, "select count(*) from t");
+    assert!(program.stop(PATIENCE).success());
+    source.run("delete from unseen; drop table unseen; insert into t values (3)");
+    let _program = site.start("run", &[]);
+    until_alike(route, "select count(*) from t");
+    assert_eq!(site.status()["gaps"], 0);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn partitions_that_change_while_driftless_is_stopped_do_not_drift() {
+    let (source, sink, site) = route("regrouped");
+    for change in [
+        "create table m (id int primary key) partition by range (id);
+         create table m0 partition of m for values from (0) to (100); insert into m values (1)",
+        "create table m1 (like m including all); insert into m1 select generate_series(100, 199);
+         alter table m attach partition m1 for values from (100) to (200)",
+        "create table m2 partition of m for values from (200) to (300); insert into m values (200)",
+        "truncate m0",
+        "drop table m1",
+        "create table brief partition of m for values from (400) to (500); insert into m values (400); drop table brief",
+        "create table wide partition of m for values from (100) to (150); insert into m values (100)",
+        "alter table m detach partition m2",
+    ] {
+        source.run(change);
+        let program = site.start("run", &[]);
+        site.until_caught_up(PATIENCE);
+        let rows = "select * from m order by id";
+        assert_eq!(sink.run(rows), source.run(rows), "{change}");
+        assert!(program.stop(PATIENCE).success());
+    }
+}
+
+/// The names of these enums have the same first 16 bits in a hash.
+#[test]
+fn enums_are_known_by_their_ids() {
+    let (source, _sink, site) = route("enums");
+    source.run(
+        "create type kind_136 as enum ('a'); create type kind_173 as enum ('b');
+         create table t (id int primary key, a kind_136, b kind_173); insert into t values (1, 'a', 'b')",
+    );
+    let _program = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    assert_eq!(site.status()["gaps"], 0);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_key_may_be_a_domain_over_an_enum() {
+    // An array of an enum makes all rows travel as text.
+    for (name, more) in [("domain_binary", "int"), ("domain_text", "e[]")] {
+        let route @ (source, sink, site) = &route(name);
+        source.run(&format!(
+            "create type e as enum ('a', 'b', 'c', 'd'); create domain under as e; create domain d as under;
+             create table t (k d primary key, v text, more {more}); alter table t alter v set storage external;
+             insert into t values ('a', '1'), ('b', repeat('x', 9000)), ('c', '1')"
+        ));
+        let program = site.start("run", &[]);
+        site.until_caught_up(PATIENCE);
+        source.run("delete from t where k::e = 'a'; update t set k = 'd' where k::e = 'b'");
+        until_alike(route, "select k, md5(v) from t order by k::e");
+        assert!(program.stop(PATIENCE).success());
+        sink.run("update t set k = 'a' where k::e = 'c'");
+        site.done("verify", &["--repair"]);
+        until_alike(route, "select k, md5(v) from t order by k::e");
+    }
 }

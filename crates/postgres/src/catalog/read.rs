@@ -14,10 +14,17 @@ use super::types::Types;
 use super::{Found, Need, Refusal};
 use crate::conn::{Parameters, Query as _, translate};
 
+/// `ATTACH PARTITION` updates the catalog's rows of a table's columns. So a table was created as a partition if one of
+/// these is as old as that of a system column.
 const TABLES: &str = "
 select c.oid, n.nspname::text, c.relname::text, c.relkind::text, c.relreplident::text, c.relpersistence = 'u',
   case when c.relkind = 'p' then pg_get_partkeydef(c.oid) end,
-  (select count(*) from pg_partition_tree(c.oid) where level > 0),
+  array(select concat(l.oid, '.', l.relfilenode, '.', i.xmin, case when l.relfilenode in (0, l.oid) and (
+        p.isleaf and pg_relation_size(l.oid) = 0
+        or exists (select from pg_attribute a join pg_attribute s on s.attrelid = l.oid and s.attname = 'tableoid'
+          where a.attrelid = l.oid and a.attinhcount > 0 and a.xmin = s.xmin and a.cmin = s.cmin)) then '+' end)
+    from pg_partition_tree(c.oid) p join pg_class l on l.oid = p.relid join pg_inherits i on i.inhrelid = l.oid
+    where p.level > 0 order by l.oid),
   array(select p.relid::regclass::text from pg_partition_tree(c.oid) p join pg_class l on l.oid = p.relid
     where p.isleaf and p.level > 0 and (l.relreplident <> c.relreplident
       or l.relreplident = 'i' and not exists (select from pg_index i
@@ -424,7 +431,7 @@ impl Parts {
         };
         shape.unlogged = get(row, 5)?;
         shape.partition_key = get(row, 6)?;
-        shape.partitions = usize::try_from(get::<i64>(row, 7)?).unwrap_or_default();
+        shape.partitions = get(row, 7)?;
         shape.options = get(row, 9)?;
         shape.rewritten = get(row, 10)?;
         shape.parents = get(row, 11)?;

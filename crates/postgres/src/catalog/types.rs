@@ -145,7 +145,7 @@ impl Types {
             return;
         }
         let push = |kind, types: &mut Vec<UserType>| {
-            types.push(UserType { schema: one.schema.clone(), name: one.name.clone(), kind });
+            types.push(UserType { oid, schema: one.schema.clone(), name: one.name.clone(), kind });
         };
         if let Some(extension) = &one.extension {
             return push(UserTypeKind::Extension(extension.clone()), types);

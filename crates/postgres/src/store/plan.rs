@@ -165,9 +165,10 @@ impl Plan {
         let (mut parameters, mut names, mut conditions, mut types) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for (index, column) in self.key_columns().enumerate() {
             let cast = if column.binary { String::new() } else { format!("::{}", column.type_name) };
+            let base = column.domain_over.as_ref().map(|base| format!("::{base}")).unwrap_or_default();
             parameters.push(format!("pg_catalog.unnest(${})", index + 1));
             names.push(format!("driftless_{index}"));
-            conditions.push(format!("{} = driftless_{index}{cast}", ddl::quote(&column.name)));
+            conditions.push(format!("{} = driftless_{index}{cast}{base}", column.plain()));
             types.push(array_type(column));
         }
         let found = format!(

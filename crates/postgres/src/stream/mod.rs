@@ -15,7 +15,6 @@
 mod assemble;
 mod definitions;
 mod link;
-mod partitions;
 mod receiver;
 mod relations;
 mod sequences;

@@ -6,7 +6,7 @@
 //! - A new column is replicated.
 //! - A changed key stops the stream with an error. The sink still uses the old key, and could overwrite one row with
 //!   another. A column that was dropped, renamed or given another type also stops the stream.
-//! - A table that has lost its key leaves the stream; the others continue.
+//! - A table that was dropped, or has lost its key, leaves the stream; the others continue.
 //! - A renamed table causes a gap, which a resync corrects. A column whose values the stream lacks also causes a gap.
 //!
 //! This module does not see schema changes made while driftless was stopped. At the next start, `Sink::prepare`
@@ -131,11 +131,11 @@ impl Relations {
                 return self.leave_out(relation.oid, definitions).await.map_err(named);
             }
             Err(error) => return Err(error),
-            Ok(None) => {
-                let what = "it was dropped at the source; if that was intended, remove it from `tables` and start \
-                            again; its rows stay at the destination";
-                return Err(named(Error::config(what)));
-            }
+            Ok(None) => match definitions.shape_at_open(relation.oid) {
+                Some(known) if known.flat_key => return Err(named(Error::config("it was dropped at the source"))),
+                Some(known) => known.clone(),
+                None => return self.skip_dropped(relation.oid, &name).map_err(named),
+            },
         };
         // The destination identifies rows by the key that the table had when the stream was opened.
         let known = before.map(|before| &before.shape).or_else(|| definitions.shape_at_open(relation.oid));
@@ -156,6 +156,25 @@ impl Relations {
             catalog::set_form(&mut shape, true);
         }
         self.0.insert(relation.oid, Some(Followed::new(shape, text)));
+        Ok(())
+    }
+
+    /// Ignores the last changes of a dropped table, whose definition can no longer be read.
+    ///
+    /// # Errors
+    /// PositionLost if it may have been a partition: its rows arrive under another name, and nothing removes them.
+    fn skip_dropped(&mut self, oid: u32, name: &str) -> Result<()> {
+        if self.0.values().flatten().any(|followed| followed.shape.partition_key.is_some()) {
+            return Err(Error::position_lost(
+                "it was dropped at the source; driftless resyncs the replica automatically",
+            ));
+        }
+        if self.0.insert(oid, None).is_none() {
+            tracing::warn!(
+                table = name,
+                "the source has dropped this table; it stays at the destination until you drop it"
+            );
+        }
         Ok(())
     }
 

@@ -172,14 +172,12 @@ async fn column_missing_from_the_description_is_a_gap() {
 }
 
 #[tokio::test]
-async fn dropped_table_stops_only_a_stream_that_replicates_it() {
-    let mut relations = Relations::default();
-    let error =
-        describe(&mut relations, &relation("public", "t", b'd', "*a:1"), &Catalog(None, None)).await.unwrap_err();
-    assert!(error.to_string().contains("\"public.t\": it was dropped"), "{error}");
-    assert!(relations.get(7).is_err());
-    describe(&mut relations, &relation("other", "t", b'd', "*a:1"), &Catalog(None, None)).await.unwrap();
-    assert!(relations.get(7).unwrap().is_none());
+async fn a_dropped_table_is_followed_to_its_end_if_its_definition_is_known() {
+    for known in [None, catalog("*a:1").0] {
+        let (mut relations, is_known) = (Relations::default(), known.is_some());
+        describe(&mut relations, &relation("public", "t", b'd', "*a:1"), &Catalog(None, known)).await.unwrap();
+        assert_eq!(relations.get(7).unwrap().is_some(), is_known);
+    }
 }
 
 #[tokio::test]

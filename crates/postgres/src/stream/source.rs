@@ -15,7 +15,6 @@ use parking_lot::Mutex;
 use tokio_postgres::Client;
 
 use super::definitions::Catalog;
-use super::partitions;
 use super::receiver::{self, Plan};
 use super::table_changes::{self, Tables};
 use super::tail::PostgresTail;
@@ -107,8 +106,6 @@ impl PostgresSource {
         let client = self.endpoint.borrow().await?;
         self.withdraw_keyless(&client).await?;
         let found = catalog::find(&client, &Scope::of(&self.options)?, Need::Tail).await?;
-        // Read the partitions before the pin, so that later changes are noticed.
-        let partitions = partitions::read(&client, &found.tables).await?;
         let mut tables: Tables = if again && self.options.layout == Layout::Raw {
             let publication = (&*self.options.publication(), self.options.manage_publication);
             table_changes::pinnable(&client, publication, &found).await?
@@ -121,7 +118,7 @@ impl PostgresSource {
         let snapshot_position =
             snapshot_position::snapshot_position(&self.feed, &self.options, &names, followed).await?;
         tables.iter_mut().for_each(|(name, table)| table.published = snapshot_position.published.fingerprint(name));
-        self.watch.began(tables, partitions, followed).await;
+        self.watch.began(tables, followed).await;
         let checkpoint = snapshot_position.checkpoint(&self.options.slot());
         *self.identity.lock() = Some(snapshot_position.identity);
         Ok(checkpoint)

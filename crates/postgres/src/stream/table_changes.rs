@@ -51,8 +51,6 @@ pub(super) struct Differences {
     pub(super) incomplete: Vec<TableName>,
     /// Renamed tables: the old name, then the new one.
     pub(super) renamed: Vec<(TableName, TableName)>,
-    /// Tables to which partitions with rows were attached.
-    pub(super) attached: Vec<TableName>,
     /// Tables that the next pin adds.
     pub(super) added: Vec<TableName>,
     /// The number of tables for which an operator must act.
@@ -226,7 +224,6 @@ impl<'a> Facts<'a> {
         Differences {
             incomplete,
             renamed,
-            attached: Vec::new(),
             added,
             blocked: self.refused.len() + blocked.len(),
             why: why.join("; "),
@@ -246,19 +243,15 @@ impl Differences {
                 renamed.join(", ")
             ));
         }
-        let what = match (&self.incomplete[..], &self.attached[..], &self.added[..]) {
-            ([], [], []) => return None,
-            ([], [], added) => format!(
+        let what = match (&self.incomplete[..], &self.added[..]) {
+            ([], []) => return None,
+            ([], added) => format!(
                 "new tables of the source match `tables`: {}; driftless publishes them, and a resync copies them",
                 list(added.iter())
             ),
-            ([], attached, _) => format!(
-                "partitions that already held rows were attached to {}; driftless resyncs the replica automatically",
-                list(attached.iter())
-            ),
             (incomplete, ..) => format!(
-                "the stream lacks row changes of {}, because the table or the publication was altered; driftless \
-                 resyncs the replica automatically",
+                "the stream lacks row changes of {}, because the table, its partitions or the publication were altered; \
+                 driftless resyncs the replica automatically",
                 list(incomplete.iter())
             ),
         };

@@ -28,7 +28,6 @@ use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use super::link::Link;
-use super::partitions::{self, Partitions};
 use super::table_changes::{self, Differences, Tables};
 use crate::admin::slot::{self, Retention, SlotState};
 use crate::admin::{publication, snapshot_position};
@@ -100,8 +99,8 @@ struct SlotWatchState {
     feed: Endpoint,
     /// The connection of the last tail.
     link: Mutex<Option<Arc<Link>>>,
-    /// The tables of the last pin, and their partitions.
-    known: tokio::sync::Mutex<(Option<Tables>, Option<Partitions>)>,
+    /// The tables of the last pin.
+    known: tokio::sync::Mutex<Option<Tables>>,
     /// A transaction ID. The pin that adds a new table is postponed until all transactions with a lower ID have ended.
     awaited: Mutex<Option<i64>>,
     /// A problem that an operator must solve.
@@ -137,13 +136,13 @@ impl Watch {
         self.start();
     }
 
-    /// Records the tables and partitions of a pin, and starts the task. If an earlier stream still runs
+    /// Records the tables of a pin, and starts the task. If an earlier stream still runs
     /// (`is_streaming`), keeps the record of that stream's tables instead. The next check then notices any table that
     /// this pin has added, and ends the earlier stream.
-    pub(super) async fn began(&self, tables: Tables, partitions: Partitions, is_streaming: bool) {
+    pub(super) async fn began(&self, tables: Tables, is_streaming: bool) {
         let mut known = self.shared.known.lock().await;
-        if !is_streaming || known.0.is_none() {
-            *known = (Some(tables), Some(partitions));
+        if !is_streaming || known.is_none() {
+            *known = Some(tables);
         }
         drop(known);
         self.start();
@@ -376,19 +375,13 @@ impl SlotWatchState {
     async fn compare_tables(&self, client: &Client, found: &Found) -> Result<Differences> {
         let (publication, manage) = (self.options.publication(), self.options.manage_publication);
         let mut known = self.known.lock().await;
-        let (tables, partitions) = &mut *known;
         if self.scope == Scope::Teleport {
             // Teleport has one table, and the stream follows it from the first pin on.
-            tables.get_or_insert_with(|| table_changes::states(&found.tables));
+            known.get_or_insert_with(|| table_changes::states(&found.tables));
         }
-        let mut diff = table_changes::diff(client, (&publication, manage), found, tables).await?;
-        let mut followed = found.tables.clone();
-        followed.retain(|table| tables.iter().flatten().any(|(_, known)| known.oid == table.oid));
-        diff.attached = partitions::diff(client, &followed, partitions).await?;
+        let mut diff = table_changes::diff(client, (&publication, manage), found, &mut known).await?;
         drop(known);
-        // New tables can wait. Other gaps cannot: after a restart, driftless no longer knows which partitions came with
-        // rows.
-        let has_gap = !(diff.incomplete.is_empty() && diff.renamed.is_empty() && diff.attached.is_empty());
+        let has_gap = !(diff.incomplete.is_empty() && diff.renamed.is_empty());
         let can_wait = !has_gap && !diff.added.is_empty();
         if !can_wait {
             *self.awaited.lock() = None;

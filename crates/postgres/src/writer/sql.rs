@@ -23,6 +23,8 @@ pub(crate) struct FeedColumn<'a> {
     pub name: &'a str,
     /// The column's type without modifier, as `format_type` prints it.
     pub type_sql: &'a str,
+    /// See [`super::target::TargetColumn::to_enum`].
+    pub to_enum: &'a str,
     /// The form of the values. Text values have type text in the feed; the statement casts them.
     pub form: Form,
 }
@@ -63,7 +65,7 @@ impl Feed<'_> {
     }
 
     fn join(&self, columns: Range<usize>) -> String {
-        let equal = |i: usize| format!("t.{} = {}", self.columns[i].name, self.value(i));
+        let equal = |i: usize| format!("t.{}{2} = {}{2}", self.columns[i].name, self.value(i), self.columns[i].to_enum);
         columns.map(equal).collect::<Vec<_>>().join(" and ")
     }
 }
@@ -203,7 +205,7 @@ mod tests {
     use crate::ddl;
 
     fn feed(temporary: Option<&str>) -> Feed<'_> {
-        let column = |name, type_sql, form| FeedColumn { name, type_sql, form };
+        let column = |name, type_sql, form| FeedColumn { name, type_sql, to_enum: "", form };
         let columns = vec![column("\"k\"", "bigint", Form::Binary), column("\"v\"", "jsonb", Form::Text)];
         Feed { columns, temporary, constants: &[] }
     }

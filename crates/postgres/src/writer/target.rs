@@ -28,6 +28,8 @@ pub(crate) struct TargetColumn {
     pub type_sql: String,
     /// SQL name of the type, with modifier (`numeric(10,2)`).
     pub full_type: String,
+    /// For a domain over an enum, the cast without which the server finds no `=` (`::mood`). Otherwise empty.
+    pub to_enum: String,
     /// OID of the type.
     pub oid: u32,
     /// Whether the values can be sent as an array, because an array type exists. Otherwise rows go through a temporary
@@ -74,7 +76,9 @@ const COLUMNS: &str = "\
         t.typarray <> 0 and t.typcategory <> 'A', a.attidentity = 'a', \
         a.attnotnull and not a.atthasdef and a.attidentity = '' and a.attgenerated = '', a.attgenerated <> '', a.attnotnull, \
         (select array_to_string(o.attmissingval, '') from pg_attribute o where o.atthasmissing and o.attname = a.attname \
-            and o.attrelid = coalesce((select relid::oid from pg_partition_tree(a.attrelid) where isleaf order by 1 limit 1), a.attrelid)) \
+            and o.attrelid = coalesce((select relid::oid from pg_partition_tree(a.attrelid) where isleaf order by 1 limit 1), a.attrelid)), \
+        coalesce((with recursive base(oid) as (select t.typbasetype union select typbasetype from pg_type join base using (oid)) \
+            select '::' || format_type(oid, -1) from base join pg_type e using (oid) where e.typtype = 'e'), '') \
     from pg_attribute a join pg_type t on t.oid = a.atttypid \
     where a.attrelid = $1 and a.attnum > 0 and not a.attisdropped order by a.attnum";
 
@@ -135,6 +139,7 @@ impl Target {
                 generated: get(&row, 7)?,
                 not_null: get(&row, 8)?,
                 older: get(&row, 9)?,
+                to_enum: get(&row, 10)?,
             });
         }
         let (unique, was_empty) = (unique.map_err(broken)?, was_empty.map_err(broken)?);
@@ -295,7 +300,7 @@ impl Binding {
     /// Describes column `index` of the source's table as an input column of a statement, with values in `form`.
     pub(crate) fn feed_column(&self, index: usize, form: Form) -> FeedColumn<'_> {
         let existing = self.column(index);
-        FeedColumn { name: &existing.quoted, type_sql: &existing.type_sql, form }
+        FeedColumn { name: &existing.quoted, type_sql: &existing.type_sql, to_enum: &existing.to_enum, form }
     }
 
     /// Whether array parameters can hold the values of `columns`.

@@ -237,6 +237,7 @@ mod tests {
             quoted: ddl::quote(name),
             type_sql: "integer".into(),
             full_type: "integer".into(),
+            to_enum: String::new(),
             oid: 23,
             in_arrays: true,
             always: false,

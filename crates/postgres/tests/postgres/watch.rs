@@ -403,7 +403,7 @@ async fn a_new_table_waits_for_open_transactions_and_the_stream_does_not() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
-async fn partitions_that_arrive_with_rows_are_a_gap_and_others_are_not() {
+async fn partitions_that_come_or_go_with_rows_are_a_gap_and_others_are_not() {
     let site = Watched::new("regrouped").with(|_| {});
     site.sql(
         "create table m (id int primary key) partition by range (id);
@@ -421,13 +421,13 @@ async fn partitions_that_arrive_with_rows_are_a_gap_and_others_are_not() {
             &["create table m2 partition of m for values from (20) to (30); insert into m values (20)"],
         ),
         (
-            "attached empty, then filled",
+            "attached empty",
             &[
                 "create table m3 (like m including all)",
                 "alter table m attach partition m3 for values from (30) to (40)",
-                "insert into m values (30)",
             ],
         ),
+        ("and then filled", &["insert into m values (30)"]),
     ] {
         statements.iter().for_each(|sql| drop(site.sql(sql)));
         let tail = site.source.tail(&pinned, &site.pool).await;
@@ -447,17 +447,19 @@ async fn partitions_that_arrive_with_rows_are_a_gap_and_others_are_not() {
             &["create table m5 (like m including all); insert into m5 values (50); \
                alter table m attach partition m5 for values from (50) to (60)"],
         ),
+        ("detached", &["alter table m detach partition m1"]),
+        ("dropped", &["drop table m0"]),
+        ("truncated", &["truncate m2"]),
+        (
+            "changed while detached",
+            &["alter table m detach partition m3", "delete from m3", "alter table m attach partition m3 default"],
+        ),
     ] {
         statements.iter().for_each(|sql| drop(site.sql(sql)));
         let error = site.refused(&pinned).await;
         assert_eq!(error.fault(), Fault::PositionLost, "{what}: {error}");
-        assert!(error.to_string().contains("already held rows were attached to \"public\".\"m\""), "{error}");
+        assert!(error.to_string().contains("lacks row changes of \"public\".\"m\""), "{error}");
         pinned = site.source.resync_position().await.unwrap();
-        drop(site.source.tail(&pinned, &site.pool).await.unwrap());
-    }
-    // This happens every day, so it is no gap.
-    for gone in ["alter table m detach partition m1; drop table m1", "drop table m0"] {
-        site.sql(gone);
         drop(site.source.tail(&pinned, &site.pool).await.unwrap());
     }
 }
