@@ -109,6 +109,11 @@ impl Options {
         if self.is_audit { Layout::Cluster } else { self.layout }
     }
 
+    /// Whether the rows are Teleport's, so that they must stay out of the server's log.
+    pub(crate) fn has_secrets(&self) -> bool {
+        self.database_layout() == Layout::Cluster
+    }
+
     /// Returns the name of this pipeline's replication slot: `driftless_<name>`. If PostgreSQL would not accept that
     /// name, driftless replaces the invalid characters and shortens the name as needed. It then appends a hash of the
     /// pipeline's name, so that no two pipelines share a slot.

@@ -289,18 +289,8 @@ fn a_table_that_loses_its_key_leaves_the_publication() {
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let update = || source.server.try_psql(&source.name, "update t set v = v || '!' where id = 1");
-    // `create index concurrently` takes the same lock, perhaps for hours.
-    let mut builder = source.psql();
-    builder.args(["-c", "begin; lock table t in share update exclusive mode", "-c", "select pg_sleep(3600)"]);
-    source.run("alter table t drop constraint t_pkey");
-    let mut builder = builder.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-    let sleeping = "from pg_stat_activity where query = 'select pg_sleep(3600)' and datname = current_database()";
-    site.wait("the table is locked", PATIENCE, || source.run(&format!("select count(*) {sleeping}")) == "1");
-    // This change makes the stream wait for the lock, too.
-    source.run("insert into t values (2, 'b')");
+    source.run("alter table t drop constraint t_pkey; insert into t values (2, 'b')");
     site.wait("the source accepts updates again", PATIENCE, || update().is_ok());
-    source.run(&format!("select pg_terminate_backend(pid) {sleeping}"));
-    builder.wait().unwrap();
     let told = |status: &serde_json::Value| status["reason"].as_str().is_some_and(|why| why.contains("public.t"));
     site.until("the status names the table that has no key", PATIENCE, told);
     source.run("insert into beside values (1)");
@@ -314,6 +304,23 @@ fn a_table_that_loses_its_key_leaves_the_publication() {
     assert!(update().is_err());
     let found = site.run("check", &["-v"]);
     assert!(found.code == Some(1) && found.stdout.contains("updates and deletes fail now"), "{}", found.stdout);
+
+    // `create index concurrently` takes the same lock. That is no reason to replace the publication.
+    let mut builder = source.psql();
+    builder.args(["-c", "begin; lock table t in share update exclusive mode", "-c", "select pg_sleep(3600)"]);
+    let mut builder = builder.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    let sleeping = "from pg_stat_activity where query = 'select pg_sleep(3600)' and datname = current_database()";
+    site.wait("the table is locked", PATIENCE, || source.run(&format!("select count(*) {sleeping}")) == "1");
+    let (publication, program) = (source.run("select oid from pg_publication"), site.start("run", &[]));
+    site.until("the status names the table again", PATIENCE, told);
+    program.kill();
+    assert_eq!(source.run("select oid from pg_publication"), publication);
+    source.run(
+        "select pg_terminate_backend(pid, 60000) from pg_stat_activity where query like '%drop table%' \
+        and datname = current_database() and pid <> pg_backend_pid()",
+    );
+    source.run(&format!("select pg_terminate_backend(pid) {sleeping}"));
+    builder.wait().unwrap();
     let statement = found.stdout.lines().find(|line| line.trim().starts_with("alter publication")).unwrap();
     source.run(statement);
     update().unwrap();

@@ -164,3 +164,14 @@ fn a_key_may_be_a_domain_over_an_enum() {
         until_alike(route, "select k, md5(v) from t order by k::e");
     }
 }
+
+#[test]
+fn a_superuser_is_warned_of_and_the_log_of_raw_tables_stays_on() {
+    let (source, _sink, site) = route("harmless");
+    source.run(
+        "create table t (id int primary key check (current_setting('log_min_messages') <> 'fatal')); insert into t values (1)",
+    );
+    assert!(site.run("check", &[]).stdout.contains("the role is a superuser"));
+    let cloned = site.run("clone", &[]);
+    assert!(cloned.code == Some(0) && cloned.stderr.contains("the role is a superuser"), "{}", cloned.stderr);
+}

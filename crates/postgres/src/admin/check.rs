@@ -82,8 +82,12 @@ async fn try_destination(options: &Options, findings: &mut Vec<Finding>) -> Resu
         tokio::join!(check_sink::checkpoint_schema(&client, &facts), check_sink::rights(&client, options, &facts));
     findings.push(schema?);
     findings.extend(check_sink::replica_role(&client, &facts).await?);
-    findings.push(check_sink::log_settings(&client, &facts).await?);
-    findings.push(check_sink::parameters(&client, &facts, options.layout).await?);
+    if options.has_secrets() {
+        findings.push(check_sink::log_settings(&client, &facts).await?);
+        findings.push(check_sink::parameters(&client, &facts, options.layout).await?);
+    } else {
+        findings.extend(check_sink::superuser(&client).await?);
+    }
     findings.extend(rights?);
     client.give_back();
     Ok(())

@@ -59,6 +59,18 @@ pub(crate) async fn checkpoint_schema(client: &Client, facts: &Facts) -> Result<
     })
 }
 
+/// Warns if the role is a superuser. A table's definition can call any function, and these run as the role that writes.
+pub(crate) async fn superuser(client: &Client) -> Result<Option<Finding>> {
+    Ok(query_bool(client, "select pg_catalog.current_setting('is_superuser')::bool").await?.then(|| {
+        Finding::warning(
+            "the role is a superuser: whoever owns a table at the source can run code with its rights, through a check \
+             constraint, an index or a generated column",
+            "unless you trust them all, name an ordinary role in `dst`, and grant it `set on parameter \
+             session_replication_role`",
+        )
+    }))
+}
+
 /// Checks whether the role may change the log settings. By default the server logs failed statements, which can expose
 /// rows.
 pub(crate) async fn log_settings(client: &Client, facts: &Facts) -> Result<Finding> {
@@ -79,7 +91,7 @@ pub(crate) async fn log_settings(client: &Client, facts: &Facts) -> Result<Findi
 /// Checks whether the server logs the parameters of statements. If it does, its log shows rows with all their values.
 pub(crate) async fn parameters(client: &Client, facts: &Facts, layout: Layout) -> Result<Finding> {
     client.send("begin");
-    let logs_parameters = guard(client).await;
+    let logs_parameters = guard(client, true).await;
     client.send("rollback");
     if !logs_parameters.map_err(failed)? {
         return Ok(Finding::note("the server's log shows no parameters of driftless's statements"));

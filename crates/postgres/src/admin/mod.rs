@@ -22,7 +22,7 @@ pub mod snapshot_position;
 pub(crate) mod unseen;
 
 mod check_settings;
-mod check_sink;
+pub(crate) mod check_sink;
 mod check_source;
 mod history;
 

@@ -214,26 +214,15 @@ pub(crate) async fn keyless_tables(client: &Client, name: &str) -> Result<Vec<Ta
 }
 
 /// Removes from the publication `name` all tables that have lost their key. While such a table is published, the server
-/// refuses the application's updates of it. Does nothing if `manage` is false, or if the role may not alter the
-/// publication.
+/// refuses the application's updates of it. Does nothing if `manage` is false, if the role may not alter the
+/// publication, or while another session holds a lock that prevents it.
 pub(crate) async fn withdraw_keyless(client: &Client, name: &str, manage: bool) -> Result<()> {
     let keyless = if manage { keyless_tables(client, name).await? } else { Vec::new() };
     if keyless.is_empty() {
         return Ok(());
     }
-    let (publication, mut done) = (quoted(name), alter(client, "2s", &removal_statement(name, &keyless)).await);
-    if done.as_ref().is_err_and(|error| error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE)) {
-        // Another session has locked a table, perhaps for hours to build an index. A new publication without these
-        // tables needs no lock on them.
-        let state = inspect(client, name).await?.unwrap_or_default();
-        let others = list(state.tables.keys().filter(|table| !keyless.contains(table)));
-        let others = if others.is_empty() { others } else { format!("for table {others}") };
-        let anew =
-            format!("drop publication {publication}; create publication {publication} {others} with ({OPTIONS})");
-        // The stream and the watch both call this function. Wait longer than the other one can hold the publication.
-        done = alter(client, "5s", &anew).await;
-    }
-    let ignored = [SqlState::INSUFFICIENT_PRIVILEGE, SqlState::UNDEFINED_OBJECT];
+    let done = alter(client, "2s", &removal_statement(name, &keyless)).await;
+    let ignored = [SqlState::INSUFFICIENT_PRIVILEGE, SqlState::UNDEFINED_OBJECT, SqlState::LOCK_NOT_AVAILABLE];
     match done {
         Ok(()) => tracing::error!(
             tables = keyless.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),

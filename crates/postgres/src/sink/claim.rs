@@ -20,6 +20,7 @@ use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use super::{keepalive, ledger};
+use crate::admin::check_sink;
 use crate::conn::{Parameters, Query as _, translate};
 use crate::writer::destination::Destination;
 use crate::writer::fence::{HOLD, end_sessions};
@@ -44,6 +45,11 @@ pub(crate) async fn claim(destination: &Arc<Destination>, claim: &Claim) -> Resu
         raise_epoch(&session, destination.layout, claim).await?;
     tracing::debug!(pipeline = %claim.pipeline, lane = claim.lane, epoch = record.epoch, "claimed");
     warn_about_settings(&session, destination.layout);
+    if !destination.has_secrets
+        && let Some(found) = check_sink::superuser(&session.client).await?
+    {
+        tracing::warn!(fix = found.advice, "at the destination, {}", found.what);
+    }
     let lane = PgLane::new(destination, claim, foreign, session, &record);
     Ok((record, lane))
 }

@@ -22,6 +22,8 @@ pub struct Destination {
     pub is_audit: bool,
     /// Whether other streams write to the same tables, each with its share of the keys: see [`Options::has_siblings`].
     pub has_siblings: bool,
+    /// See [`Options::has_secrets`].
+    pub has_secrets: bool,
     /// Memory budget of the pipeline, in bytes.
     pub memory: usize,
     generation: AtomicU64,
@@ -40,7 +42,17 @@ impl Destination {
         let Options { layout, is_audit, has_siblings, memory, .. } = *options;
         let endpoint = Endpoint::new(options)?;
         let (generation, fitted, source) = Default::default();
-        Ok(Self { endpoint, layout, is_audit, has_siblings, memory, generation, fitted, source })
+        Ok(Self {
+            endpoint,
+            layout,
+            is_audit,
+            has_siblings,
+            has_secrets: options.has_secrets(),
+            memory,
+            generation,
+            fitted,
+            source,
+        })
     }
 
     /// Keeps the store in which writers look up the source's current rows: see

@@ -5,7 +5,7 @@
 //! say that the transaction is aborted.
 //!
 //! The settings keep foreign keys and triggers from firing, and limit how long an abandoned session can hold locks.
-//! They also keep the rows of failing statements out of the server's log. If the role may not change a setting, that is
+//! They also keep the secrets of failing statements out of the server's log. If the role may not change a setting, that is
 //! no error: [`Session::refused`] lists it. If the server's log still shows the parameters of statements, driftless
 //! sends Teleport's items as COPY data, which no server logs ([`Session::must_hide`]).
 
@@ -50,6 +50,11 @@ const PRIVILEGED: [(&str, &str); 7] = [
     ("log_parameter_max_length", "0"),
 ];
 
+/// Returns the settings of [`PRIVILEGED`] that a destination needs. Without secrets, its log is the operator's business.
+fn privileged(has_secrets: bool) -> impl Iterator<Item = (&'static str, &'static str)> {
+    PRIVILEGED.into_iter().filter(move |(name, _)| has_secrets || !name.starts_with("log_"))
+}
+
 /// Asks whether the server's log shows the parameters of successful statements. A server without the setting
 /// `log_parameter_max_length` logs them whole.
 const LOGS_PARAMETERS: &str = "\
@@ -76,7 +81,7 @@ pub(crate) struct Session {
     temporary: Vec<String>,
     /// Names of the settings that the role may not change.
     pub refused: Vec<&'static str>,
-    /// Whether the server's log shows parameters of this session's statements.
+    /// Whether the server's log shows secret parameters of this session's statements.
     pub logs_parameters: bool,
     /// Whether the role may create temporary tables.
     pub temporaries: bool,
@@ -99,7 +104,7 @@ impl Session {
         let names: Vec<&str> = PRIVILEGED.iter().map(|(name, _)| *name).collect();
         let (prepared, logs_parameters, primary, row, settings) = tokio::join!(
             client.batch_execute(UNPRIVILEGED),
-            guard(&client),
+            guard(&client, destination.has_secrets),
             refuse_standby(&client),
             client
                 .row("select coalesce(current_schema(), ''), has_database_privilege(current_database(), 'temp')", &[]),
@@ -112,8 +117,9 @@ impl Session {
             settings.map_err(broken)?.iter().map(|row| Ok((get(row, 0)?, get(row, 1)?))).collect::<Result<_>>()?;
         // Only members of pg_read_all_settings may see some log settings. A setting that driftless cannot see counts as
         // refused.
-        let refused = PRIVILEGED.iter().filter(|(name, value)| set.get(*name).map(String::as_str) != Some(*value));
-        let refused = refused.map(|(name, _)| *name).collect();
+        let refused = privileged(destination.has_secrets)
+            .filter(|(name, value)| set.get(*name).map(String::as_str) != Some(*value));
+        let refused = refused.map(|(name, _)| name).collect();
         let (client, statements, temporary) = (Arc::new(client), HashMap::new(), Vec::new());
         Ok(Self { client, statements, temporary, refused, logs_parameters, temporaries, schema })
     }
@@ -212,12 +218,12 @@ pub(crate) fn unsigned(number: i64) -> Result<u64> {
 }
 
 /// Changes each setting in `PRIVILEGED` that the role may change. Returns whether the server's log still shows
-/// parameters.
+/// secret parameters.
 ///
 /// # Errors
 /// The driver's errors.
-pub(crate) async fn guard(client: &Client) -> Result<bool, tokio_postgres::Error> {
-    let pairs: Vec<String> = PRIVILEGED.iter().map(|(name, value)| format!("['{name}', '{value}']")).collect();
+pub(crate) async fn guard(client: &Client, has_secrets: bool) -> Result<bool, tokio_postgres::Error> {
+    let pairs: Vec<String> = privileged(has_secrets).map(|(name, value)| format!("['{name}', '{value}']")).collect();
     let text = format!(
         "do $guarded$ declare pair text[]; begin \
          foreach pair slice 1 in array array[{}] loop \
@@ -226,5 +232,5 @@ pub(crate) async fn guard(client: &Client) -> Result<bool, tokio_postgres::Error
         pairs.join(", ")
     );
     let (set, logs_parameters) = tokio::join!(client.batch_execute(&text), client.value(LOGS_PARAMETERS, &[]));
-    set.and(logs_parameters)
+    set.and(logs_parameters).map(|logs: bool| logs && has_secrets)
 }
