@@ -120,6 +120,7 @@ fi
 
 if [[ " $* " == *" long "* ]]; then
   scripts/go_server.sh etcd go.etcd.io/etcd/server/v3 .
+  scripts/go_server.sh etcdutl go.etcd.io/etcd/etcdutl/v3 go.etcd.io/etcd/etcdutl/v3
   # Amazon's licence allows the use of DynamoDB Local, but not its redistribution. DYNAMODB_LOCAL=off does without it.
   [ "${DYNAMODB_LOCAL:-}" = off ] || scripts/jars.sh dynamodb dynamodb-local
 fi

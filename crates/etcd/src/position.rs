@@ -6,11 +6,16 @@
 //! numbers have a fixed width, so that byte order is the order of events. Pure.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Micros, PartitionId, Position};
+use driftless_core::model::{Checkpoint, Micros, PartitionId, Position};
 
 /// Returns the partition of the cluster with this identity.
 pub(crate) fn partition(cluster: u64) -> PartitionId {
     PartitionId::new(format!("etcd/{cluster:016x}"))
+}
+
+/// Returns the revision in a checkpoint; `None` unless its pipeline follows etcd itself.
+pub(crate) fn reached(checkpoint: &Checkpoint) -> Result<Option<i64>> {
+    checkpoint.iter().find(|(name, _)| name.as_str().starts_with("etcd/")).map(|(_, at)| revision(at)).transpose()
 }
 
 /// Returns the position after a revision.

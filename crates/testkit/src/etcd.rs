@@ -304,6 +304,23 @@ impl Etcd {
         self.wait_ready();
     }
 
+    /// Starts this only member again from a snapshot of itself, which `etcdutl` restores with these further options.
+    pub fn restore(&self, options: &[&str]) {
+        let go_mod = include_str!("../fixtures/etcdutl/go.mod");
+        let version = go_mod.lines().find_map(|line| line.strip_prefix("require go.etcd.io/etcd/etcdutl/v3 v"));
+        let snapshot = self.data.with_extension("db");
+        self.ctl(&["snapshot", "save", snapshot.to_str().unwrap()]);
+        self.stop();
+        std::fs::remove_dir_all(&self.data).unwrap();
+        let own = ["--name", "--data-dir", "--initial-cluster", "--initial-advertise-peer-urls"];
+        let own = self.arguments.windows(2).filter(|pair| own.contains(&&*pair[0])).flatten();
+        let mut etcdutl = Command::new(crate::paths::target().join(format!("fixtures/etcdutl-{}", version.unwrap())));
+        etcdutl.args(["snapshot", "restore"]).arg(snapshot).args(own).args(options);
+        run(etcdutl, &[]).unwrap();
+        self.spawn();
+        self.wait_ready();
+    }
+
     /// Freezes the process: connections stay open, but it does not answer.
     pub fn freeze(&self) {
         self.signal(rustix::process::Signal::STOP);

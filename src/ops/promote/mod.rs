@@ -236,6 +236,8 @@ async fn observe(
         let remedy = |why| format!("{why}; if it was whole earlier, `--at TIME` brings that state back");
         receipt.refusals.extend(receipt.contents.refusals().into_iter().map(remedy));
         objections::check_filters(&slices[0], &mut receipt);
+    } else if let Some(record) = &observed[0].seen.record {
+        receipt.standby_errors.extend(route.sink.inspector.client_obstacle(&record.frontier()).await?);
     }
     for Finding { level, what, advice } in review.findings.into_iter().filter(|finding| finding.level >= Level::Warning)
     {

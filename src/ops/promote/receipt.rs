@@ -95,7 +95,7 @@ pub struct Receipt {
     pub objects: Option<Objects>,
     /// The keys of `storage:` that auth servers must change to use the replica, or null. Contains no password.
     pub storage: Value,
-    /// What would stop the standby's auth servers, or make them harm the cluster.
+    /// What would stop the standby's auth servers or other clients, or make them harm the cluster.
     pub standby_errors: Vec<String>,
     /// Why the replica may be harmed. `--force` overrides these too.
     #[serde(default)]

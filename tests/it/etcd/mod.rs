@@ -5,3 +5,4 @@ mod filling;
 mod following;
 mod identity;
 mod past;
+mod revisions;

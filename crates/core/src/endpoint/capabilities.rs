@@ -40,6 +40,12 @@ pub trait Inspect: Send + Sync {
         Box::pin(async { Ok(Vec::new()) })
     }
 
+    /// Returns why the source's clients would fail on this destination, which has `reached` this checkpoint, and what to
+    /// do about it. Only for the raw layout.
+    fn client_obstacle<'a>(&'a self, _reached: &'a Checkpoint) -> Fut<'a, Option<String>> {
+        Box::pin(async { Ok(None) })
+    }
+
     /// Checks this side, and returns its errors, warnings and notes.
     fn findings(&self) -> Fut<'_, Vec<Finding>> {
         Box::pin(async { Ok(Vec::new()) })

@@ -10,6 +10,7 @@ use driftless_core::model::{Checkpoint, Finding};
 use driftless_core::source::Fut;
 
 use crate::endpoint::settings::EtcdSettings;
+use crate::fault::{Cause, cause};
 use crate::read::KeyReader;
 use crate::{Cluster, EtcdSink, EtcdSource, EtcdStore, Options, Role, check, position};
 
@@ -88,6 +89,37 @@ impl Inspect for Prefix {
             }
             let reached = position::revision(reached.get(&position::partition(cluster)))?;
             Ok((newest < reached).then(|| format!("etcd is at revision {newest}, and the replica at {reached}")))
+        })
+    }
+
+    /// A watch from a future revision is silent until etcd gets there. One from a compacted revision fails, so that the
+    /// client lists again.
+    fn client_obstacle<'a>(&'a self, reached: &'a Checkpoint) -> Fut<'a, Option<String>> {
+        /// LIMIT: revisions by which a lost source may have been ahead of its replica: a day at 100 writes a second.
+        const MARGIN: i64 = 10_000_000;
+        /// What etcd's guide for disaster recovery adds. It lets an operator take this step long before it is needed.
+        const BUMP: i64 = 1_000_000_000;
+        const ATTEMPT: &str = "compare the revisions of source and destination";
+        Box::pin(async move {
+            let reader = KeyReader::new(&self.cluster);
+            let ((cluster, newest), source) = (reader.newest().await?, position::reached(reached)?);
+            let last = source.unwrap_or(0);
+            match reader.probe_revision(ATTEMPT, last.saturating_add(MARGIN)).await? {
+                _ if reached.names(&position::partition(cluster)) => return Ok(None),
+                Err(error) if cause(&error) == Cause::Compacted => return Ok(None),
+                Err(error) if cause(&error) != Cause::Future => return Err(self.cluster.fault(ATTEMPT, &error)),
+                _ => {}
+            }
+            let source =
+                source.map_or_else(|| "an unknown one (add it to the number below)".into(), |at| at.to_string());
+            Ok(Some(format!(
+                "the destination is at revision {newest} and the source at {source}, so a client that keeps running would \
+                 miss changes. Stop driftless, run `etcdctl snapshot save replica.db` at the destination, and start each \
+                 of its members from `etcdutl snapshot restore replica.db --bump-revision {} --mark-compacted --data-dir \
+                 NEW`, with its own --name, --initial-cluster and --initial-advertise-peer-urls. Then promote again. \
+                 This is needless only if you restart every client",
+                last.saturating_add(BUMP)
+            )))
         })
     }
 
