@@ -27,6 +27,13 @@ impl Partition {
             let what = "no capture has written it yet; run a pipeline that has this topic as `dst`";
             return Err(Error::transient(what).during(self.topic.attempt("apply")));
         };
+        if let Some((home, _)) = state.home.as_ref().zip(self.topic.home()).filter(|(home, here)| *home != here) {
+            let what = format!(
+                "it is a mirror of {home}, and a mirror keeps neither offsets nor transactions; apply that topic, or let \
+                 a capture write a new topic in this cluster"
+            );
+            return Err(Error::config(what).during(self.topic.attempt("apply")));
+        }
         admin::refuse_other_partitions(&self.topic, &state)?;
         if state.contents != self.contents {
             let what = format!(

@@ -74,6 +74,8 @@ impl LogPosition {
 pub(crate) struct CaptureState {
     /// The identity of the topic, which the first claim chooses.
     pub(crate) identity: String,
+    /// Where the offsets below are valid, see [`crate::topic::Topic::home`].
+    pub(crate) home: Option<String>,
     /// A random id that the capture replaces when the topic has lost records. A new id makes all appliers resync.
     pub(crate) lineage: String,
     /// What the records hold: `cluster`, or `raw <backend>`.

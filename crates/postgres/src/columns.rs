@@ -2,8 +2,7 @@
 //!
 //! A body (an encoded row) holds each value in text or binary form. The `send` functions in PostgreSQL's
 //! `src/backend/utils/adt` define the binary forms. For the types in [`TYPES`], both forms give the same JSON. A value
-//! of any other type is not decoded: the JSON shows its text, or the bytes of its binary form. A value that JSON cannot
-//! hold, such as `NaN` or `infinity`, is null.
+//! of any other type is not decoded: the JSON shows its text, or the bytes of its binary form. Only NULL is null.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -47,6 +46,8 @@ const TYPES: &[(u32, u32, Type)] = &[
 /// PostgreSQL counts time from the year 2000, which is this many days after 1970.
 const DAYS_TO_2000: i64 = 10_957;
 const DAY: i64 = 86_400_000_000;
+/// The calendar repeats after 400 years. That maps PostgreSQL's years into the range of `jiff`.
+const ERA: i64 = 146_097 * DAY;
 
 /// Decodes the rows of any PostgreSQL table into JSON columns.
 #[derive(Default)]
@@ -75,7 +76,7 @@ impl Columns for PgColumns {
         }
         let shape = self.0.get(table)?;
         let columns = rowcodec::key_columns(&shape, key).zip(&shape.key);
-        // If JSON cannot hold a key's value, show its text. As null, `infinity` and `-infinity` would be the same key.
+        // Two keys that cannot be decoded must still differ.
         let exact = |column: &Column, value| json(column, value, column.binary).unwrap_or_else(|| text(value));
         columns.map(|(value, index)| Ok(exact(&shape.columns[*index], value?))).collect()
     }
@@ -118,8 +119,6 @@ fn json(column: &Column, value: &[u8], is_binary: bool) -> Option<Json> {
 fn of_binary(kind: Type, oid: u32, value: &[u8]) -> Option<Json> {
     let int32 = || value.try_into().ok().map(i32::from_be_bytes);
     let int64 = || value.try_into().ok().map(i64::from_be_bytes);
-    // The smallest and the largest number mean `-infinity` and `infinity`.
-    let since_1970 = || int64().filter(|at| *at != i64::MIN)?.checked_add(DAYS_TO_2000 * DAY);
     Some(match kind {
         Type::Boolean => (value == [1]).into(),
         Type::Int16 => i16::from_be_bytes(value.try_into().ok()?).into(),
@@ -127,39 +126,90 @@ fn of_binary(kind: Type, oid: u32, value: &[u8]) -> Option<Json> {
         Type::Int64 | Type::Time => int64()?.into(),
         // Go through the shortest text, so that 0.1 does not become 0.10000000149.
         Type::Float => return of_text(kind, f32::from_be_bytes(value.try_into().ok()?).to_string().as_bytes()),
-        Type::Double => serde_json::Number::from_f64(f64::from_be_bytes(value.try_into().ok()?))?.into(),
+        Type::Double => float(f64::from_be_bytes(value.try_into().ok()?)),
         Type::Text if oid == NUMERIC => numeric(value)?.into(),
         // Skip the version byte of `jsonb`.
         Type::Json if oid == JSONB => text(value.get(1..)?),
         Type::Text | Type::Json => text(value),
         Type::Bytes => bytes(value),
         Type::Uuid => uuid::Uuid::from_slice(value).ok()?.to_string().into(),
-        Type::Date => (i64::from(int32().filter(|days| ![i32::MIN, i32::MAX].contains(days))?) + DAYS_TO_2000).into(),
-        Type::Timestamp => since_1970()?.into(),
-        Type::ZonedTimestamp => jiff::Timestamp::from_microsecond(since_1970()?).ok()?.to_string().into(),
+        Type::Date => date(int32()?),
+        Type::Timestamp => timestamp(int64()?)?,
+        Type::ZonedTimestamp => zoned(int64()?)?.into(),
         Type::List(element) => {
             let array = postgres_protocol::types::array_from_sql(value).ok()?;
             let one =
                 |value: Option<&[u8]>| Ok(value.and_then(|value| of_binary(*element, array.element_type(), value)));
-            array.values().map(one).collect::<Vec<_>>().ok()?.into()
+            let mut values: Vec<Json> = array.values().map(one).map(|value| Ok(value.into())).collect().ok()?;
+            for inner in array.dimensions().skip(1).collect::<Vec<_>>().ok()?.iter().rev() {
+                values = values.chunks(usize::try_from(inner.len).ok()?.max(1)).map(Json::from).collect();
+            }
+            values.into()
         }
     })
 }
 
 fn of_text(kind: Type, value: &[u8]) -> Option<Json> {
     let Ok(form) = std::str::from_utf8(value) else { return Some(text(value)) };
-    let in_utc = |time: &str| format!("{time}Z").parse().ok().map(jiff::Timestamp::as_microsecond);
+    let micros = |zone| Some(since_2000(form, zone)?.clamp(i64::MIN.into(), i64::MAX.into()) as i64);
     Some(match kind {
         Type::Boolean => (form == "t").into(),
         Type::Int16 | Type::Int32 | Type::Int64 => form.parse::<i64>().ok()?.into(),
-        Type::Float | Type::Double => serde_json::Number::from_f64(form.parse().ok()?)?.into(),
+        Type::Float | Type::Double => float(form.parse().ok()?),
         Type::Bytes => bytes(&hex::decode(form.strip_prefix("\\x")?).ok()?),
-        Type::Date => in_utc(&format!("{form} 00:00"))?.div_euclid(DAY).into(),
-        Type::Time => in_utc(&format!("1970-01-01 {form}"))?.into(),
-        Type::Timestamp => in_utc(form)?.into(),
-        Type::ZonedTimestamp => form.parse::<jiff::Timestamp>().ok()?.to_string().into(),
+        Type::Date => {
+            date(since_2000(form, " 00:00Z")?.div_euclid(DAY.into()).clamp(i32::MIN.into(), i32::MAX.into()) as i32)
+        }
+        Type::Time if form == "24:00:00" => DAY.into(),
+        Type::Time => format!("1970-01-01 {form}Z").parse::<jiff::Timestamp>().ok()?.as_microsecond().into(),
+        Type::Timestamp => timestamp(micros("Z")?)?,
+        Type::ZonedTimestamp => zoned(micros("")?)?.into(),
         Type::Text | Type::Json | Type::Uuid | Type::List(_) => text(value),
     })
+}
+
+/// JSON has only finite numbers. The others are texts, as Kafka Connect writes them.
+fn float(number: f64) -> Json {
+    if number.is_finite() { number.into() } else { number.to_string().replace("inf", "Infinity").into() }
+}
+
+/// Converts days since 2000. As in PostgreSQL, the least and the greatest number are the infinities.
+fn date(days: i32) -> Json {
+    if days == i32::MIN { days } else { days.saturating_add(DAYS_TO_2000 as i32) }.into()
+}
+
+/// Converts microseconds since 2000. The numbers for the infinities are Debezium's.
+fn timestamp(micros: i64) -> Option<Json> {
+    let since_1970 = match micros {
+        i64::MIN => -9_223_372_036_832_400_000,
+        i64::MAX => 9_223_372_036_825_200_000,
+        _ => i128::from(micros) + i128::from(DAYS_TO_2000 * DAY),
+    };
+    serde_json::Number::from_i128(since_1970).map(Json::Number)
+}
+
+/// Writes microseconds since 2000 in ISO 8601, where 1 BC is the year 0.
+fn zoned(micros: i64) -> Option<String> {
+    let within = jiff::Timestamp::from_microsecond(micros.rem_euclid(ERA) + DAYS_TO_2000 * DAY).ok()?.to_string();
+    let (year, rest) = within.split_at_checked(4)?;
+    Some(match (micros, year.parse::<i64>().ok()? + 400 * micros.div_euclid(ERA)) {
+        (i64::MIN, _) => "-infinity".into(),
+        (i64::MAX, _) => "infinity".into(),
+        (_, year @ 0..=9999) => format!("{year:04}{rest}"),
+        (_, year) => format!("{year:+05}{rest}"),
+    })
+}
+
+/// Reads a date or a timestamp in the style `ISO` as microseconds since 2000. `end` is what it lacks to be a time in UTC.
+fn since_2000(form: &str, end: &str) -> Option<i128> {
+    if let Some(sign) = form.strip_suffix("infinity") {
+        return Some(if sign.is_empty() { i128::MAX } else { i128::MIN });
+    }
+    let (year, rest) = form.trim_end_matches(" BC").split_once('-')?;
+    let year = i128::from(year.parse::<u32>().ok()?);
+    let years = if form.ends_with(" BC") { 1 - year } else { year } - 2000;
+    let within: jiff::Timestamp = format!("{}-{rest}{end}", 2000 + years.rem_euclid(400)).parse().ok()?;
+    Some(i128::from(within.as_microsecond() - DAYS_TO_2000 * DAY) + years.div_euclid(400) * i128::from(ERA))
 }
 
 /// Converts a binary `numeric` to text. The input is a list of 16-bit numbers: digit count, weight of the first digit,

@@ -147,3 +147,62 @@ fn items_of_dynamodb_keep_their_types() {
     let after = &records.iter().find(|record| record.key == json!({"id": "3"})).unwrap().value["after"];
     assert_eq!(serde_json::from_str::<serde_json::Value>(after["item"].as_str().unwrap()).unwrap(), rest);
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn records_are_exact_at_the_ends_of_each_type() {
+    let mut cases = vec![
+        ("timestamptz", "9999-12-31 23:59:59Z", json!("9999-12-31T23:59:59Z")),
+        ("timestamptz", "294276-12-31 23:59:59.999999Z", json!("+294276-12-31T23:59:59.999999Z")),
+        ("timestamptz", "4713-02-29 00:00Z BC", json!("-4712-02-29T00:00:00Z")),
+        ("timestamptz", "-infinity", json!("-infinity")),
+        ("timestamp", "9999-12-31 23:59:59", json!(253_402_300_799_000_000_i64)),
+        ("timestamp", "294276-12-31 23:59:59", json!(9_224_318_015_999_000_000_u64)),
+        ("timestamp", "infinity", json!(9_223_372_036_825_200_000_i64)),
+        ("date", "5874897-12-31", json!(2_145_042_905)),
+        ("date", "4714-11-24 BC", json!(-2_440_588)),
+        ("date", "infinity", json!(i32::MAX)),
+        ("date", "-infinity", json!(i32::MIN)),
+        ("time", "24:00", json!(86_400_000_000_i64)),
+        ("float4", "NaN", json!("NaN")),
+        ("float8", "-Infinity", json!("-Infinity")),
+    ];
+    // With a `regclass`, the source sends all columns as text.
+    for last in [
+        ("int[]", "{{{1,2,3}},{{4,5,NULL}}}", json!([[[1, 2, 3]], [[4, 5, null]]])),
+        ("regclass", "pg_am", json!("pg_am")),
+    ] {
+        cases.push(last);
+        let source = PgDb::empty(pg::primary(), "ends");
+        let columns = cases.iter().enumerate().map(|(at, (kind, text, _))| format!("'{text}'::{kind} as c{at}"));
+        let columns = columns.collect::<Vec<_>>().join(", ");
+        source.run(&format!("create table t as select {columns}; alter table t add primary key (c0)"));
+        let (capture, _, topic) = tables("ends", &source, &source);
+        capture.done("clone", &[]);
+        let after = &kafka::shared().records(&topic)[0].value["after"];
+        for (at, (kind, text, wanted)) in cases.iter().enumerate() {
+            assert_eq!(after[format!("c{at}")], *wanted, "{kind} {text}");
+        }
+        cases.pop();
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_mirrored_topic_is_refused() {
+    let (source, sink) = (PgDb::empty(pg::primary(), "mirrored"), PgDb::empty(pg::secondary(), "mirrored"));
+    source.run("create table t (id int primary key); insert into t select generate_series(1, 20)");
+    let ((capture, applier, topic), other) = (tables("mirrored", &source, &sink), kafka::Kafka::start());
+    capture.done("clone", &[]);
+    for (topic, partitions) in [(format!("{topic}.driftless"), 1), (topic, 3)] {
+        other.create(&topic, partitions, &[("cleanup.policy", "compact")]);
+        (0..partitions).for_each(|partition| other.produce(&topic, &kafka::shared().raw_records(&topic, partition)));
+    }
+    let config = std::fs::read_to_string(applier.config()).unwrap();
+    std::fs::write(applier.config(), config.replace(&kafka::shared().address(), &other.address())).unwrap();
+    for (verb, code) in [("check", 1), ("run", 2)] {
+        let refused = applier.run(verb, &[]);
+        let said = refused.stdout + &refused.stderr;
+        assert!(refused.code == Some(code) && said.contains("it is a mirror of topic"), "{said}");
+    }
+}

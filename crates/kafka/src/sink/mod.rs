@@ -179,6 +179,7 @@ impl KafkaSink {
         let serial = |index| Serial { epoch, sequence: end(index).sequence.max(last(index).sequence) + 1 };
         let ends =
             offsets.iter().zip(0..).map(|(&(_, offset), at)| LogPosition { serial: serial(at), offset }).collect();
+        state.home = self.topic.home();
         if state.identity.is_empty() {
             state.identity = new_name();
             state.contents = contents(self.catalog.layout, self.catalog.backend);

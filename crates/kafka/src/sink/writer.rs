@@ -306,10 +306,13 @@ impl TopicLane {
         let (size, limit) = (key.len() + value.len() + encoded.len() + OVERHEAD, self.transactions.max_record);
         if size > limit {
             return Err(Error::rejected(format!(
-                "cannot write {} to topic {}: its record has {size} bytes, but the topic takes only {limit}; raise the \
-                 topic's `max.message.bytes`, or leave the key out",
+                "cannot write {0} to topic {1}: its record has {size} bytes, but the topic takes only {limit}; run \
+                 `kafka-configs.sh --bootstrap-server {2} --alter --topic {1} --add-config max.message.bytes={3}`, and \
+                 start again",
                 shown(&row.table.name, row.key),
-                options.topic
+                options.topic,
+                options.connection.brokers,
+                size.next_power_of_two()
             )));
         }
         let mut headers =

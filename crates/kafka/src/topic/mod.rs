@@ -199,6 +199,12 @@ impl Topic {
         format!("{}.driftless", self.options.topic)
     }
 
+    /// Returns the topic's name and the id of its cluster, if the brokers have one. Blocks until they have answered once.
+    pub(crate) fn home(&self) -> Option<String> {
+        let cluster = self.cluster.probe.get()?.1.client().fetch_cluster_id(self.timing().limits.broker)?;
+        Some(format!("topic {} of cluster {cluster}", self.options.topic))
+    }
+
     /// Returns the seal of the changes.
     pub(crate) fn seal(&self, state: &CaptureState) -> Seal {
         let Options { key, layout, topic, .. } = &self.options;
