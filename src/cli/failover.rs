@@ -52,8 +52,10 @@ pub(super) async fn promote(
     }
     let promoted = if planned {
         let servers: Vec<_> = failover.previews().flat_map(|receipt| receipt.servers.clone()).collect();
+        let is_cluster = failover.previews().any(|receipt| !receipt.contents.cluster.is_empty());
+        let who = if is_cluster { "auth servers" } else { "applications" };
         failover
-            .promote_planned(given, &|is_written| Box::pin(ask_to_stop(&servers, is_written, printer)), print)
+            .promote_planned(given, &|is_written| Box::pin(ask_to_stop(who, &servers, is_written, printer)), print)
             .await?
     } else {
         choose_state(replicator, options, &mut failover, &mut given, print).await?;
@@ -83,9 +85,9 @@ pub(super) async fn promote(
 }
 
 /// Asks the operator, or a script, to stop the auth `servers`. Replication goes on meanwhile.
-async fn ask_to_stop(servers: &[String], is_written: bool, printer: Printer) -> Result<()> {
+async fn ask_to_stop(who: &str, servers: &[String], is_written: bool, printer: Printer) -> Result<()> {
     let news = if is_written { "The source is STILL WRITTEN." } else { "Both sides are compared." };
-    let text = line(format!("{news} Now stop the auth servers of the source for good, and then answer yes."))
+    let text = line(format!("{news} Now stop the {who} of the source for good, and then answer yes."))
         + &servers.iter().map(|server| line(format!("  {server}"))).collect::<String>()
         + &line("This process replicates meanwhile. If it ends without a promotion, start `driftless run` again.");
     printer.event("stop_servers", &json!({ "servers": servers, "still_written": is_written }), &text)?;

@@ -2,6 +2,7 @@
 //!
 //! One error does not hide another: after an error, `check` continues with every other check that is still possible.
 
+use driftless_core::endpoint::Alignment;
 use driftless_core::endpoint::{Capacity, Inspect, SinkEndpoint, SourceEndpoint};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::guard::Guard as _;
@@ -194,12 +195,21 @@ impl Findings {
         if self.has_no_errors("src") {
             self.check_unseen("src", &*route.source.inspector).await;
             self.check_unseen("dst", &*route.sink.inspector).await;
+            self.check_schema(&route).await;
         }
         if self.has_answered("src") {
             self.check_cost(&route, pipeline.src.traits().is_billed, record.is_none()).await;
             if let Some(price) = route.sink.capacity.as_ref().and_then(|capacity| capacity.unit_price) {
                 self.add_all("dst", vec![Box::pin(monthly(&route, price)).await]);
             }
+        }
+    }
+
+    /// Warns of each difference of the schemas. None keeps a pipeline from starting, which may remove some.
+    async fn check_schema(&mut self, route: &Route) {
+        match Box::pin(super::schema::align(route, None, Alignment::Compare)).await {
+            Err(error) => self.error("dst", &error),
+            Ok(all) => all.iter().for_each(|one| self.add("dst", Level::Warning, &*one.what, &one.advice)),
         }
     }
 

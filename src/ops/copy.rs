@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use driftless_core::endpoint::Alignment;
 use driftless_core::error::Result;
 use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use driftless_engine::phase::copy_once;
@@ -14,6 +15,7 @@ use crate::config::{Config, Pipeline};
 use crate::ops::outcome::Copied;
 use crate::ops::promote::promotion;
 use crate::ops::route::Route;
+use crate::ops::schema;
 use crate::ops::{hold, owner, pair, pins, work};
 
 /// Copies the source once, as it is now. Also works if the source's changes cannot be followed.
@@ -54,8 +56,11 @@ pub(crate) async fn copy(
     }
     let owner = ownership.owner().clone();
     let demotion = promotion::demotion(&route);
-    let work = Work { demotion, ..work::pipeline(&route, config, owner, status, stop) };
+    let work = Work { demotion, ..work::pipeline(&route, config, owner, status, stop.clone()) };
     let Some(copied) = once(work, &route).await? else { return Ok(None) };
+    let aligned = Box::pin(schema::align(&route, None, Alignment::Replica));
+    let Some(differences) = stop.run_until_cancelled(aligned).await else { return Ok(None) };
+    differences?.iter().for_each(|finding| schema::log(&route, finding));
     hold::edit(&route, |_| None).await?;
     if config.permissions.replace_copy {
         pins::forget(&route.local);

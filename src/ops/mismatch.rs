@@ -13,8 +13,8 @@ const MAX_CLOCK_SKEW: i64 = 10;
 const MAX_NAMED: usize = 3;
 
 /// What to do if the destination lacks database objects, such as views, which driftless does not copy.
-const LOAD_SCHEMA: &str = "driftless does not copy these; to have them, load the schema before the initial snapshot: \
-                           `pg_dump --schema-only --no-owner SOURCE | psql DESTINATION`";
+const LOAD_SCHEMA: &str = "this pipeline does not copy these; load the schema before the initial snapshot: \
+                           `pg_dump --schema-only --no-publications SOURCE | psql DESTINATION`";
 
 /// Returns the warnings for a copy from `source` to `sink`. Each comes with the side that it is about: `src` or `dst`.
 pub(crate) fn warnings(source: &Facts, sink: &Facts) -> Vec<(&'static str, Finding)> {

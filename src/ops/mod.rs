@@ -38,6 +38,7 @@ pub(crate) mod restore;
 pub(crate) mod reverse;
 pub(crate) mod route;
 pub(crate) mod run;
+mod schema;
 mod scratch;
 pub(crate) mod serve;
 pub(crate) mod shared;

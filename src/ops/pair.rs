@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use driftless_core::error::Result;
 use driftless_core::model::Finding;
+use driftless_engine::status::StatusHandle;
 
 use crate::ops::route::Route;
 
@@ -19,7 +20,9 @@ pub(crate) async fn warnings(route: &Route) -> Vec<(&'static str, Finding)> {
 }
 
 async fn compared(route: &Route) -> Result<Vec<(&'static str, Finding)>> {
-    let tables = route.source.store.tables().await?;
+    // The objects of these tables are compared.
+    let tables =
+        if super::schema::database(route).is_some() { Vec::new() } else { route.source.store.tables().await? };
     let (source, sink) = tokio::try_join!(route.source.inspector.facts(&tables), route.sink.inspector.facts(&tables))?;
     Ok(super::mismatch::warnings(&source, &sink))
 }
@@ -35,8 +38,8 @@ pub(crate) async fn warn(route: &Route, mut logged: Vec<Finding>) -> Vec<Finding
     logged
 }
 
-/// Runs `pipeline`, and logs the results of [`warnings`] until it ends.
-pub(crate) async fn with_warnings<T>(route: &Route, pipeline: impl Future<Output = T>) -> T {
+/// Runs `pipeline`, and until it ends logs the results of [`warnings`] and follows the schema.
+pub(crate) async fn with_warnings<T>(route: &Route, status: &StatusHandle, pipeline: impl Future<Output = T>) -> T {
     let watch = async {
         route.warn_of_unseen().await;
         let mut logged = Vec::new();
@@ -49,5 +52,6 @@ pub(crate) async fn with_warnings<T>(route: &Route, pipeline: impl Future<Output
         biased;
         result = pipeline => result,
         never = watch => never,
+        never = super::schema::follow(route, status) => never,
     }
 }

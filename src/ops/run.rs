@@ -338,7 +338,7 @@ async fn run_pipeline(config: &Config, route: &mut Route, status: StatusHandle, 
         let owner = ownership.owner().clone();
         let demotion = promotion::demotion(route);
         let pipeline = Pipeline { demotion, ..work::pipeline(route, config, owner, status.clone(), halt.clone()) };
-        let running = Box::pin(pair::with_warnings(route, Box::pin(pipeline.run(&mut repairs))));
+        let running = Box::pin(pair::with_warnings(route, &status, Box::pin(pipeline.run(&mut repairs))));
         let running = saving_progress(config, route, &status, running);
         let (result, opposed) = halt_on(opposite::wait_for_opposite(route), &halt, running).await;
         let result = opposed.map_or(result, Err);

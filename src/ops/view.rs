@@ -293,7 +293,7 @@ pub(crate) fn unready(status: &Status, budget: std::time::Duration) -> Option<St
                 None => return Some("the source's newest position is not known yet".to_owned()),
                 Some(lag) if lag > budget && !status.silence.is_zero() => return Some(reasons(status).to_string()),
                 Some(lag) if lag > budget + status.feed_delay() => lag,
-                Some(_) => return status.problem.clone(),
+                Some(_) => return status.problem.clone().or_else(|| status.schema_problem.clone()),
             };
             format!("{:.1} s behind; `lag_budget` allows {:.1} s", lag.as_secs_f64(), budget.as_secs_f64())
         }
@@ -316,6 +316,7 @@ pub(crate) fn reasons(status: &Status) -> Reasons {
         status.reason.clone(),
         status.refusal.clone().map(Reason::Refused),
         status.problem.clone().map(Reason::Problem),
+        status.schema_problem.clone().map(Reason::Problem),
         waits.map(Reason::Waiting),
     ];
     outage(status).into_iter().chain(others.into_iter().flatten()).collect()

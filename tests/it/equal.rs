@@ -115,7 +115,7 @@ fn objects_that_are_not_copied_are_listed() {
         create materialized view m as select id from t; create sequence free; select nextval('free') from generate_series(1, 9)";
     let (source, sink, site) = route("uncompared", tables, "public.*");
     site.done("clone", &[]);
-    sink.run("alter table t add own int");
+    sink.run("alter table t add own int; drop sequence free");
     let verdict = site.done("verify", &[]);
     let checked = site.run("check", &["-v"]).stdout;
     for what in ["1 large objects", "materialized view public.m", "public.free", "column \"own\" of table public.t"] {

@@ -49,24 +49,12 @@ fn raw(source: &str, sink: &str, tables: &str) -> String {
 }
 
 /// For each schema: statements for the source, statements for the destination, and the expected reason.
-const REFUSED_TABLES: [(&str, &str, &str, &str); 12] = [
+const REFUSED_TABLES: [(&str, &str, &str, &str); 10] = [
     (
-        "f",
-        "create function f.f() returns int language sql as 'select 7'; create table f.t (id int primary key, v int default f.f())",
+        "o",
+        "create role refused_owner; create table o.t (id int primary key); alter table o.t owner to refused_owner",
         "",
-        "function f.f() does not exist",
-    ),
-    (
-        "i",
-        "create function i.f(int) returns int language sql immutable as 'select $1'; create table i.t (id int primary key, v int); create index on i.t (i.f(v))",
-        "",
-        "function i.f(integer) does not exist",
-    ),
-    (
-        "r",
-        "create type r.floats as range (subtype = float8); create table r.t (id int primary key, v r.floats)",
-        "",
-        "which driftless cannot create",
+        "role refused_owner of the source is missing",
     ),
     (
         "c",
@@ -223,6 +211,11 @@ fn missing_schema_objects_are_reported_until_the_schema_is_loaded() {
          create trigger touched before update on child for each row execute function f();
          insert into parent values (1); insert into child values (1, 1); insert into parts values (1)",
     );
+    sink.run(
+        "create table parent (id int primary key); create table child (id int primary key, p int);
+         create table parts (id int primary key)",
+    );
+    site.configure(&yaml("lacks_schema", &source, &sink).replace("raw }", "raw, schema: manual }"));
     let lacks = "1 foreign key (public.child.child_p_fkey), 1 function (public.f()), 1 partitioned table (public.parts), \
                  1 trigger (public.child.touched), 1 view (public.seen)";
     let checked = site.run("check", &["-v"]);
@@ -258,7 +251,7 @@ fn missing_schema_objects_are_reported_until_the_schema_is_loaded() {
 /// Loads the schema as the advice says: `pg_dump --schema-only`, then `psql`.
 fn load_schema(server: &Pg, source: &PgDb, sink: &PgDb) {
     let dump = std::process::Command::new(server.bin.join("pg_dump"))
-        .args(["--schema-only", "--no-owner", "-U", "postgres", "-p", &server.port.to_string(), "-h"])
+        .args(["--schema-only", "--no-publications", "-U", "postgres", "-p", &server.port.to_string(), "-h"])
         .arg(server.data.parent().unwrap())
         .arg(&source.name)
         .output()
@@ -305,6 +298,7 @@ fn bytes_that_are_not_text_are_copied_or_their_row_is_named() {
     let bytes = "select id, encode(convert_to(v, 'SQL_ASCII'), 'hex') from t order by id";
 
     let sink = PgDb::empty(pg::secondary(), "ascii_refused");
+    sink.run(&format!("alter database {} set log_min_messages = fatal", sink.name));
     let site = Site::new("ascii-refused", &yaml("ascii_refused", &source, &sink));
     let checked = site.run("check", &["-v"]);
     assert!(checked.code == Some(0) && checked.stdout.contains("encoding is SQL_ASCII"), "{}", said(&checked));

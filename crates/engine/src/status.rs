@@ -121,6 +121,8 @@ pub struct Status {
     pub refusal: Option<String>,
     /// A problem of the source's stream that a person must solve, in one sentence.
     pub problem: Option<String>,
+    /// Set by whoever has found that the schemas of both sides differ in a way that a person must correct.
+    pub schema_problem: Option<String>,
     /// The hold that the destination has recorded, until the replica has caught up after its acceptance.
     pub hold: Option<Hold>,
     /// Set by whoever has found that the sink differs from the source. The pipeline repairs it, unless the brake trips,

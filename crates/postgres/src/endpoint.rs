@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use driftless_core::endpoint::{
-    Database, Facts, Inspect, PipelineOptions, Side, SinkEndpoint, Slot, SourceEndpoint, settings_of,
+    Alignment, Database, Facts, Inspect, PipelineOptions, Side, SinkEndpoint, Slot, SourceEndpoint, settings_of,
 };
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, Finding, Layout, Level, Table, Unseen};
@@ -13,9 +13,11 @@ use driftless_core::store::Store;
 use crate::admin::{check, unseen};
 use crate::catalog::{Need, Scope};
 use crate::conn::conninfo::{ConnInfo, Host};
+use crate::schema::{self, Schema};
 use crate::shape::Shape;
 use crate::sink::ledger;
 use crate::store::PgStore;
+use crate::writer::destination::Destination;
 use crate::{self as postgres, Options, PgSink, PostgresSource, Session, admin, audit};
 
 fn options(settings: &Options, pipeline: &PipelineOptions<'_>) -> Options {
@@ -49,11 +51,18 @@ pub(crate) fn source(settings: &Options, pipeline: &PipelineOptions<'_>) -> Resu
 
 pub(crate) fn sink(settings: &Options, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
     let (place, server) = open(settings, pipeline, Side::Sink)?;
-    let (sink, [store, followed]) = (Arc::new(PgSink::new(&server.options)?), server.stores()?);
+    let schema = match (&server.raw_source, Scope::of(&server.options)?) {
+        (Some(source), Scope::Raw(patterns)) if server.copies_schema() => {
+            Some(Schema::new(source.clone(), server.endpoint.clone(), patterns))
+        }
+        _ => None,
+    };
+    let destination = Arc::new(Destination::new(&server.options, schema)?);
+    let (sink, [store, followed]) = (Arc::new(PgSink::of(Arc::clone(&destination))), server.stores()?);
     Ok(SinkEndpoint {
         followed,
         inspector: Arc::<Server>::clone(&server),
-        database: Some(server),
+        database: Some(Arc::new(SinkDatabase { options: server.options.clone(), destination })),
         control: Some(Arc::<PgSink>::clone(&sink)),
         ..SinkEndpoint::new(place, sink, store)
     })
@@ -191,23 +200,47 @@ impl Slot for Server {
     }
 }
 
-impl Database for Server {
+struct SinkDatabase {
+    options: Options,
+    destination: Arc<Destination>,
+}
+
+impl Database for SinkDatabase {
     fn exists(&self) -> Fut<'_, bool> {
         Box::pin(async {
-            Ok(admin::database::missing(&self.endpoint, self.options.database_layout()).await?.is_none())
+            Ok(admin::database::missing(&self.destination.endpoint, self.options.database_layout()).await?.is_none())
         })
     }
 
     fn create(&self) -> Fut<'_, ()> {
-        Box::pin(admin::database::create_if_missing(&self.endpoint, self.options.database_layout()))
+        Box::pin(admin::database::create_if_missing(&self.destination.endpoint, self.options.database_layout()))
     }
 
     fn store_of(&self, tables: &[Arc<Table>]) -> Result<Arc<dyn Store>> {
-        Ok(Arc::new(PgStore::copy_of(&self.endpoint, tables)?))
+        Ok(Arc::new(PgStore::copy_of(&self.destination.endpoint, tables)?))
+    }
+
+    fn follows_schema(&self) -> bool {
+        self.destination.schema().is_some()
+    }
+
+    fn align<'a>(&'a self, tables: &'a [Arc<Table>], how: Alignment) -> Fut<'a, Vec<Finding>> {
+        Box::pin(crate::sink::align::align(&self.destination, tables, how))
+    }
+
+    fn refresh_views(&self) -> Fut<'_, Vec<Finding>> {
+        Box::pin(async {
+            let Scope::Raw(patterns) = Scope::of(&self.options)? else { return Ok(Vec::new()) };
+            schema::refresh_views(&self.destination.endpoint.session(&Session::WRITE).await?, &patterns).await
+        })
     }
 }
 
 impl Server {
+    fn copies_schema(&self) -> bool {
+        !self.options.is_audit && !self.options.is_schema_manual
+    }
+
     /// Returns a store of all selected tables, and one of the published tables.
     fn stores(&self) -> Result<[Arc<dyn Store>; 2]> {
         let store = || store(&self.endpoint, self.raw_source.as_ref(), &self.options, self.side);

@@ -54,6 +54,8 @@ pub struct Options {
     pub has_siblings: bool,
     /// Patterns of tables in the raw layout, `schema.name` with `*` and `?`; empty in the Teleport layout.
     pub tables: Vec<String>,
+    /// Whether the operator creates the raw tables of this destination (`schema: manual`).
+    pub is_schema_manual: bool,
     /// Name of the pipeline. The names of the slot and the publication are derived from it.
     pub pipeline: String,
     /// Directory for local state.
@@ -90,6 +92,7 @@ impl Options {
             retention: None,
             has_siblings: false,
             tables: Vec::new(),
+            is_schema_manual: false,
             pipeline: pipeline.into(),
             state_dir: PathBuf::from("driftless-state"),
             memory: 256 << 20,

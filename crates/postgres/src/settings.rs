@@ -46,6 +46,10 @@ pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Ar
     if is_audit {
         options.retention = keys.retention()?;
     }
+    options.is_schema_manual = keys.choice("schema", &[("auto", false), ("manual", true)])?.unwrap_or_default();
+    if options.is_schema_manual && options.has_secrets() {
+        return Err(keys.wrong("schema", "works only with `layout: raw`; driftless creates Teleport's tables itself"));
+    }
     keys.finish()?;
     Ok(Arc::new(options))
 }

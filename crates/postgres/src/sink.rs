@@ -5,6 +5,7 @@
 //! `inspect` neither claims a lane nor creates anything; only `claim` returns a writer. The sink never creates a
 //! database. In a table that the sink did not create, it only adds the source's new columns, and alters nothing else.
 
+pub(crate) mod align;
 pub(crate) mod build;
 pub(crate) mod claim;
 pub(crate) mod dry_run;
@@ -53,7 +54,11 @@ impl PgSink {
     /// # Errors
     /// Config if the connection string cannot be read.
     pub fn new(options: &Options) -> Result<Self> {
-        Ok(Self { destination: Arc::new(Destination::new(options)?), keepalives: keepalive::Keepalives::default() })
+        Ok(Self::of(Arc::new(Destination::new(options, None)?)))
+    }
+
+    pub(crate) fn of(destination: Arc<Destination>) -> Self {
+        Self { destination, keepalives: keepalive::Keepalives::default() }
     }
 
     /// Awaits `work`, and reports a long wait: see [`locks::watched`].

@@ -125,7 +125,7 @@ impl Kafka {
         let properties = folder.path().join("server.properties");
         std::fs::write(&properties, own + include_str!("../fixtures/kafka/server.properties")).unwrap();
         let mut format = kafka("kafka.tools.StorageTool");
-        format.args(["format", "-t", "ZHJpZnRsZXNzLXRlc3RzIQ", "-c"]).arg(properties);
+        format.args(["format", "-t", &format!("ZHJpZnRsZXNzLXRl{port:05}Q"), "-c"]).arg(properties);
         let output =
             format.args(["--add-scram", &format!("SCRAM-SHA-512=[name=copier,password={PASSWORD}]")]).output().unwrap();
         assert!(output.status.success(), "{output:?}");

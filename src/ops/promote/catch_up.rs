@@ -4,8 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use driftless_core::endpoint::Alignment;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Micros, PipelineRecord, Slice};
+use driftless_core::model::{Checkpoint, Level, Micros, PipelineRecord, Slice};
 use driftless_core::telemetry::waits::{Waiting, waiting};
 use driftless_core::timing::{Limits, wall_clock};
 use driftless_engine::admit::{Fact, Permissions, admit};
@@ -22,7 +23,7 @@ use crate::ops::owner::{self, Ownership};
 use crate::ops::promote::{Receipt, promotion};
 use crate::ops::route::Route;
 use crate::ops::run::Pipelines;
-use crate::ops::{shared, status, verify};
+use crate::ops::{schema, shared, status, verify};
 
 /// LIMIT: how long to wait for more changes from the journal. If a resync ran after the journal's last change, the
 /// journal has nothing to send, and the copy may never reach the journal's last position.
@@ -105,15 +106,17 @@ impl Goal {
 pub(super) async fn catch_up(
     config: &Config,
     replicas: &mut [&mut Replica],
+    confirmed: Permissions,
     stop_servers: Option<StopServers<'_>>,
 ) -> Result<bool> {
+    let is_planned = stop_servers.is_some();
     let (mut running, mut goals, mut lost) =
         (Config { pipelines: Vec::new(), ..config.taking_over() }, Vec::new(), Vec::new());
     for (index, Replica { slices, receipt, has_topic, .. }) in replicas.iter_mut().map(|one| &mut **one).enumerate() {
         let mut is_behind = false;
         for pipeline in &*slices {
             let route = Route::open(config, pipeline)?;
-            let goal = goal(config, &route, *has_topic, stop_servers.is_some(), receipt).await?;
+            let goal = goal(config, &route, *has_topic, is_planned, receipt).await?;
             is_behind |= goal.is_some();
             lost.extend((!receipt.source_used && !*has_topic).then(|| pipeline.name.clone()));
             goals.push((index, route, goal));
@@ -125,7 +128,7 @@ pub(super) async fn catch_up(
             ..one.clone()
         }));
     }
-    if stop_servers.is_some() {
+    if is_planned {
         // Each wait for the next head, or for a lane to commit its position, will be downtime.
         running.timing.periods.tick /= 4;
         running.timing.periods.idle_commit /= 2;
@@ -140,7 +143,7 @@ pub(super) async fn catch_up(
         waits.push(async move {
             for (_, route, goal) in goals.iter().filter(|(of, ..)| *of == index) {
                 let waited = statuses.get(&route.pipeline.name).zip(goal.as_ref());
-                Box::pin(wait_and_verify(config, route, waited, stop_servers.is_some(), &mut replica.receipt)).await?;
+                Box::pin(wait_and_verify(config, route, waited, confirmed, is_planned, &mut replica.receipt)).await?;
             }
             Result::Ok(())
         });
@@ -206,6 +209,7 @@ async fn wait_and_verify(
     config: &Config,
     route: &Route,
     running: Option<(&StatusHandle, &Goal)>,
+    confirmed: Permissions,
     is_planned: bool,
     receipt: &mut Receipt,
 ) -> Result<()> {
@@ -243,14 +247,13 @@ async fn wait_and_verify(
         let before = last_write();
         (compare(config, &route.pipeline).await, before)
     };
-    let silent = async {
-        while status.is_none_or(|status| status.get().silence < route.timing.limits.progress) {
-            tokio::time::sleep(POLL).await;
-        }
+    let compared = async {
+        Box::pin(align_schema(route, confirmed)).await?;
+        Result::Ok(compared.await)
     };
     let (compared, before) = tokio::select! {
-        compared = compared => compared,
-        () = silent => {
+        compared = compared => compared?,
+        () = until_silent(route, status) => {
             return Err(Error::transient("cannot compare both sides: the source has stopped answering; try again"));
         }
     };
@@ -265,6 +268,18 @@ async fn wait_and_verify(
     }
     receipt.warnings.extend(compared?);
     Ok(())
+}
+
+async fn until_silent(route: &Route, status: Option<&StatusHandle>) {
+    while status.is_none_or(|status| status.get().silence < route.timing.limits.progress) {
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Creates what a database's schema lacks, and fails if it still differs from the source's.
+async fn align_schema(route: &Route, confirmed: Permissions) -> Result<()> {
+    let found = schema::align(route, None, Alignment::Replica).await?;
+    admit(&format!("promote {}", route.id), schema::summary(&found, Level::Error).map(Fact::Risky), confirmed)
 }
 
 /// Audit events are not compared, so this says what else is known.

@@ -446,7 +446,7 @@ async fn bring_up_to_date(
         for replica in &mut *replicas {
             replica.carry_out(config).await?;
         }
-        let error = match Box::pin(catch_up(config, replicas, stop_servers)).await {
+        let error = match Box::pin(catch_up(config, replicas, confirmed, stop_servers)).await {
             Err(error) if trips > 0 => error,
             has_run => return Ok(has_run? || has_changed),
         };

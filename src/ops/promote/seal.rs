@@ -16,7 +16,7 @@ use crate::ops::promote::catch_up::own;
 use crate::ops::promote::{Receipt, Source, contents, promotion};
 use crate::ops::route::Route;
 use crate::ops::view::was_consistent;
-use crate::ops::{hold, status, unchosen_readers};
+use crate::ops::{hold, schema, status, unchosen_readers};
 
 /// Pause between two attempts to claim the lanes.
 const POLL: Duration = Duration::from_millis(50);
@@ -60,6 +60,7 @@ pub(super) async fn seal(
         if std::mem::replace(&mut receipt.promoted, true) {
             continue;
         }
+        receipt.warnings.extend(Box::pin(schema::go_live(&owned[0].0, receipt.source_used)).await);
         receipt.seconds += begun.elapsed().as_secs_f64();
         let role = PromotedRole::Live { pipelines: with.clone(), receipt: receipt.stored() };
         // Also close the gate of a source that answers and is not used.

@@ -65,6 +65,11 @@ impl Promoted {
             let roles = cluster::writing_roles(&*route.whole_sink, &*route.codecs()?[1]).await?;
             all.extend(steps::all(&self.config, &replica.receipt, &roles));
         }
+        let pipelines = self.replicas.iter().map(|replica| &replica.slices[0]);
+        for raw in pipelines.filter(|one| one.dst.layout() == Layout::Raw && !one.is_audit()) {
+            let what = format!("Point the application at {}.", self.config.open_sink(raw)?.place);
+            all.push(Step { what, commands: Vec::new() });
+        }
         Ok(all)
     }
 

@@ -5,5 +5,6 @@ mod check;
 mod connecting;
 mod failover;
 mod retained;
+mod schema;
 mod tables;
 mod unique;

@@ -95,6 +95,28 @@ pub trait Database: Send + Sync {
 
     /// Opens a store that reads exactly the raw `tables`, without contacting the source.
     fn store_of(&self, tables: &[Arc<Table>]) -> Result<Arc<dyn Store>>;
+
+    /// Whether [`Self::align`] can see the schema of the source.
+    fn follows_schema(&self) -> bool;
+
+    /// Creates the objects that the source has besides `tables`, such as foreign keys and views. Call it when the replica
+    /// has every change up to the time at which `tables` were read. Returns the differences that remain, each with its
+    /// statement; an error among them means that the application could not rely on the replica.
+    fn align<'a>(&'a self, tables: &'a [Arc<Table>], how: Alignment) -> Fut<'a, Vec<Finding>>;
+
+    /// Refreshes the materialized views, without the source. Returns a warning for each that has failed.
+    fn refresh_views(&self) -> Fut<'_, Vec<Finding>>;
+}
+
+/// What [`Database::align`] creates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Alignment {
+    /// Nothing.
+    Compare,
+    /// All that does not act on replicated rows.
+    Replica,
+    /// All, because no more rows will be replicated.
+    Live,
 }
 
 /// Returns the write units that a destination charges for a key and a body in its own encoding.

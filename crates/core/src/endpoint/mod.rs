@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-pub use self::capabilities::{Capacity, Database, Facts, Inspect, Replicas, Slot, WriteUnits, are_mirrored};
+pub use self::capabilities::{Alignment, Capacity, Database, Facts, Inspect, Replicas, Slot, WriteUnits, are_mirrored};
 pub use self::registration::{EventCodec, RawConverter, ReadSettings, Registration};
 pub use self::settings::{Manage, PipelineOptions, Settings, Side, SourceTraits, settings_of};
 pub use self::topic::{TopicReader, TopicWriter};

@@ -42,7 +42,7 @@ pub(crate) async fn of_source(client: &Client, patterns: &[Pattern], everything:
         }
         let name = TableName::new(schema, name);
         let (what, fix) = match kind.as_str() {
-            "m" => ("materialized view", "create it at the destination, and refresh it there"),
+            "m" => ("materialized view", "`promote` refreshes it, if the destination has it"),
             "f" => ("foreign table", "copy it from the server or file that has its rows"),
             _ => ("hypertable of TimescaleDB", "copy it with TimescaleDB's own tools: its rows are in chunks"),
         };
@@ -98,7 +98,9 @@ pub(crate) async fn of_destination(source: &Client, sink: &Client, scope: &Scope
         }
         sequences.extend(ours.sequences.iter().map(|one| TableName::new(&*one.schema, &*one.name)));
     }
-    if let Scope::Raw(patterns) = scope {
+    if let Scope::Raw(patterns) = scope
+        && (count || !theirs.is_empty())
+    {
         let free = catalog::sequences(source, &[], patterns).await?.values;
         sequences.extend(free.into_iter().map(|one| TableName::new(one.schema, one.name)));
         if count {

@@ -22,7 +22,6 @@ use crate::conn::pool::{Borrowed, Pool};
 use crate::conn::query::Query as _;
 use crate::conn::replication::ReplicationConn;
 use crate::conn::session::Session;
-use crate::conn::stream::Stream;
 use crate::conn::tls::TlsSetup;
 use crate::conn::{passfile, service, token, translate};
 use crate::options::{AuthMode, Options};
@@ -232,7 +231,7 @@ impl Endpoint {
     ) -> Result<L::Conn, Failure> {
         let info = &self.0.info;
         let stream = dial::open(target, address, encryption, tls, (&info.tcp, info.tls.direct)).await?;
-        let password = self.password(target, &stream).await.map_err(Failure::Final)?;
+        let password = self.password(target, stream.is_encrypted()).await.map_err(Failure::Final)?;
         let credentials = Credentials { info, application_name: &self.0.application_name, password: password.as_ref() };
         let mut conn = login.login(stream, &credentials, target).await?;
         if info.session != TargetSession::Any {
@@ -244,10 +243,10 @@ impl Endpoint {
         Ok(conn)
     }
 
-    async fn password(&self, target: &Target, stream: &Stream) -> Result<Option<Secret>> {
+    pub(super) async fn password(&self, target: &Target, is_encrypted: bool) -> Result<Option<Secret>> {
         let info = &self.0.info;
         if self.0.auth != AuthMode::Password {
-            if !stream.is_encrypted() {
+            if !is_encrypted {
                 return Err(Error::config(format!(
                     "cannot connect to PostgreSQL at {target}: an access token needs TLS; set sslmode=verify-full"
                 )));

@@ -157,6 +157,11 @@ fn advice(code: &str) -> Option<&'static str> {
     })
 }
 
+/// Whether `error` says that a table has no partition for a row.
+pub(crate) fn lacks_partition(error: &Error) -> bool {
+    error.fault() == Fault::Refused && error.code() == Some(SqlState::CHECK_VIOLATION.code())
+}
+
 /// Translates an error of the driver. `attempt` says what failed, such as "read the catalog".
 pub fn translate(error: &tokio_postgres::Error, attempt: impl std::fmt::Display) -> Error {
     if let Some(db) = error.as_db_error() {

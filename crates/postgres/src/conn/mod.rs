@@ -12,6 +12,7 @@ mod dial;
 pub(crate) mod errors;
 mod http;
 mod keys;
+mod libpq;
 mod login;
 mod passfile;
 mod pool;

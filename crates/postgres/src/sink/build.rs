@@ -15,6 +15,7 @@ use driftless_core::model::{Finding, Layout, Table};
 use tokio_postgres::error::SqlState;
 
 use crate::conn::{Query as _, translate};
+use crate::schema::Stage;
 use crate::shape::{Column, Shape};
 use crate::sink::dry_run::dry_run;
 use crate::sink::{indexes, names};
@@ -36,7 +37,7 @@ pub(crate) async fn lost(destination: &Destination, tables: &[Arc<Table>]) -> Re
     if destination.layout == Layout::Cluster || tables.is_empty() {
         return Ok(lost);
     }
-    let session = Session::open(destination).await?;
+    let session = Session::for_schema(destination).await?;
     for table in tables.iter().filter(|table| !table.is_pseudo()) {
         let shape = Shape::of(table)?;
         let (target, before) =
@@ -46,7 +47,21 @@ pub(crate) async fn lost(destination: &Destination, tables: &[Arc<Table>]) -> Re
             lost.push(table.name.clone());
         }
     }
+    let shapes = shapes(tables)?;
+    if let Some(schema) = destination.schema().filter(|_| shapes.iter().any(|shape| shape.partition_key.is_some())) {
+        lost.extend(schema.regrouped(&session, &shapes).await?);
+    }
     Ok(lost)
+}
+
+pub(super) fn shapes(tables: &[Arc<Table>]) -> Result<Vec<Arc<Shape>>> {
+    tables.iter().filter(|table| !table.is_pseudo()).map(|table| Shape::of(table)).collect()
+}
+
+/// Waits until no other session of driftless creates tables or their parts. The lock ends with the session.
+pub(super) async fn lock_tables(session: &Session) -> Result<()> {
+    let locked = session.client.batch_execute("select pg_advisory_lock(hashtext('driftless'), hashtext('!tables'))");
+    locked.await.map_err(|error| translate(&error, "wait for another session to create tables or indexes"))
 }
 
 /// Creates the tables that must exist before the first change: see [`driftless_core::sink::Sink::prepare`].
@@ -55,13 +70,10 @@ pub(crate) async fn prepare(destination: &Destination, tables: &[Arc<Table>], lo
     if destination.layout == Layout::Cluster {
         return Ok(());
     }
-    let session = Session::open(destination).await?;
+    let session = Session::for_schema(destination).await?;
+    // Each partition of a topic is a pipeline of its own, a *sibling*.
     if destination.has_siblings {
-        // Each partition of a topic is a pipeline of its own, a *sibling*. This lock ensures that only one sibling
-        // creates the tables. The lock ends with the session.
-        let locked =
-            session.client.batch_execute("select pg_advisory_lock(hashtext('driftless'), hashtext('!tables'))");
-        locked.await.map_err(|error| translate(&error, "wait for the other partitions to create the tables"))?;
+        lock_tables(&session).await?;
     }
     // Siblings end their first copies at different times. So create keys and indexes now, not after the first copy.
     // A log file may repeat an event, which only the key finds.
@@ -72,16 +84,34 @@ pub(crate) async fn prepare(destination: &Destination, tables: &[Arc<Table>], lo
     }
     // With `load`, keys and indexes are built only after the first copy. So find out now whether the server would
     // refuse them. Without `load`, `create_table` builds them at once.
-    if load {
+    if load && destination.schema().is_none() {
         survey.findings.extend(dry_run(&session, &survey.missing).await?);
     }
     if !survey.findings.is_empty() {
         return Err(Error::config(format!("cannot prepare the destination: {}", join_findings(&survey.findings))));
     }
     let is_any_missing = !survey.missing.is_empty();
+    for shape in &survey.missing {
+        destination.record_fit(shape);
+        if !shape.invalid.is_empty() {
+            tracing::warn!(
+                table = %shape.full_name(),
+                indexes = shape.invalid.join(", "),
+                "left out indexes that are invalid at the source, because their build failed: drop or `reindex` them there"
+            );
+        }
+    }
+    if let Some(schema) = destination.schema() {
+        let shapes = shapes(tables)?;
+        if is_any_missing || shapes.iter().any(|shape| shape.partition_key.is_some()) {
+            lock_tables(&session).await?;
+            Box::pin(schema.create_tables(&session, &shapes, true)).await?;
+            destination.tables_changed();
+        }
+        return if load || !is_any_missing { Ok(()) } else { settle(destination, tables).await };
+    }
     for shape in parents_first(survey.missing) {
         create_table(&session, &shape, load).await?;
-        destination.record_fit(&shape);
     }
     if is_any_missing {
         destination.tables_changed();
@@ -179,7 +209,10 @@ pub(crate) async fn refusals(
             checked => checked?,
         }
     }
-    survey.findings.extend(dry_run(session, &survey.missing).await?);
+    survey.findings.extend(match destination.schema().filter(|_| !survey.missing.is_empty()) {
+        Some(schema) => Box::pin(schema.preflight(session, &shapes(tables)?)).await?,
+        None => dry_run(session, &survey.missing).await?,
+    });
     Ok(survey.findings)
 }
 
@@ -200,6 +233,16 @@ struct Survey {
 }
 
 impl Survey {
+    async fn add_missing(&mut self, session: &Session, destination: &Destination, shape: &Arc<Shape>) -> Result<()> {
+        if destination.is_schema_manual {
+            let advice = "with `schema: manual`, create it there: `pg_dump --schema-only --no-publications SOURCE`";
+            self.findings.push(Finding::error(format!("table {:?} does not exist", shape.full_name()), advice));
+        } else {
+            self.missing.push(names::free(session, Arc::clone(shape)).await?);
+        }
+        Ok(())
+    }
+
     async fn check_table(
         &mut self,
         session: &Session,
@@ -212,8 +255,7 @@ impl Survey {
             "alter the table to match the source, or drop the table if it is empty: driftless creates it again";
         self.findings.extend(needs_total_order(shape).filter(|_| destination.has_siblings));
         let Some(mut target) = Target::find(session, &shape.schema, &shape.name).await? else {
-            self.missing.push(names::free(session, Arc::clone(shape)).await?);
-            return Ok(());
+            return self.add_missing(session, destination, shape).await;
         };
         if mode == Mode::Report {
             self.findings.extend(stricter_not_null(&target, shape));
@@ -270,7 +312,7 @@ impl Survey {
 }
 
 /// Joins findings into one sentence. If neighbouring findings have the same advice, the sentence gives it once.
-fn join_findings(findings: &[Finding]) -> String {
+pub(crate) fn join_findings(findings: &[Finding]) -> String {
     let same = findings.chunk_by(|one, next| one.advice == next.advice);
     let clauses = same.map(|findings| {
         let what: Vec<&str> = findings.iter().map(|finding| finding.what.as_str()).collect();
@@ -296,13 +338,6 @@ async fn create_table(session: &Session, shape: &Shape, load: bool) -> Result<()
     session.client.rows(text, &[&shape.full_name(), &!load]).await.map_err(broken)?;
     session.client.batch_execute("commit").await.map_err(broken)?;
     tracing::info!(table = %shape.full_name(), "created the table in the destination");
-    if !shape.invalid.is_empty() {
-        tracing::warn!(
-            table = %shape.full_name(),
-            indexes = shape.invalid.join(", "),
-            "left out indexes that are invalid at the source, because their build failed: drop or `reindex` them there"
-        );
-    }
     Ok(())
 }
 
@@ -322,19 +357,25 @@ pub(crate) async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> 
     if destination.layout == Layout::Cluster {
         return Ok(());
     }
-    let session = Session::open(destination).await?;
+    let session = Session::for_schema(destination).await?;
     let waiting = session.client.values("select name from driftless.made_table where not settled", &[]).await;
     let waiting: Vec<String> =
         waiting.map_err(|error| translate(&error, "look up which tables of the destination still need their keys"))?;
-    for table in tables.iter().filter(|table| !table.is_pseudo()) {
-        let shape = Shape::of(table)?;
+    let shapes = shapes(tables)?;
+    if let Some(schema) =
+        destination.schema().filter(|_| shapes.iter().any(|shape| waiting.contains(&shape.full_name())))
+    {
+        Box::pin(schema.restore(&session, &shapes, Stage::Keys)).await?;
+    }
+    // After a restore, these statements find out what is still missing, and why.
+    for shape in shapes {
         if !waiting.contains(&shape.full_name()) {
             continue;
         }
         let shape = names::free(&session, shape).await?;
         let broken = |error| translate(&error, format!("build keys and indexes of table {:?}", shape.full_name()));
         let (mut refused, table_sql) = (Vec::new(), ddl::qualified(&shape.schema, &shape.name));
-        for statement in ddl::after_load(&shape) {
+        for statement in ddl::after_load(&shape).into_iter().chain([format!("analyze {table_sql}")]) {
             if let Err(error) = locks::run_exclusive(&session, destination, &table_sql, &statement).await {
                 refused.push(refused_by_rows(&shape, &error).ok_or_else(|| broken(error))?);
             }

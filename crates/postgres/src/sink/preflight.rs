@@ -21,7 +21,7 @@ pub async fn preflight(
     tables: &[Arc<Table>],
     load: bool,
 ) -> Result<Vec<Finding>> {
-    let session = Session::open(destination).await?;
+    let session = Session::for_schema(destination).await?;
     session.client.send(locks::SET_READ_TIMEOUT);
     let mut refused = Vec::new();
     let known = ledger::inspect(&session.client, &claim.pipeline).await?;

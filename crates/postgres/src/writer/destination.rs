@@ -9,6 +9,7 @@ use driftless_core::model::Layout;
 use driftless_core::store::Store;
 use parking_lot::Mutex;
 
+use crate::schema::Schema;
 use crate::shape::Shape;
 use crate::{Endpoint, Options};
 
@@ -26,6 +27,9 @@ pub struct Destination {
     pub has_secrets: bool,
     /// Memory budget of the pipeline, in bytes.
     pub memory: usize,
+    /// See [`Options::is_schema_manual`].
+    pub is_schema_manual: bool,
+    schema: Option<Schema>,
     generation: AtomicU64,
     /// For each table, the latest definition from the source that is known to fit the destination's table.
     fitted: Mutex<HashMap<String, Arc<Shape>>>,
@@ -38,8 +42,8 @@ impl Destination {
     ///
     /// # Errors
     /// Config for a connection string that cannot be read.
-    pub fn new(options: &Options) -> Result<Self> {
-        let Options { layout, is_audit, has_siblings, memory, .. } = *options;
+    pub(crate) fn new(options: &Options, schema: Option<Schema>) -> Result<Self> {
+        let Options { layout, is_audit, has_siblings, memory, is_schema_manual, .. } = *options;
         let endpoint = Endpoint::new(options)?;
         let (generation, fitted, source) = Default::default();
         Ok(Self {
@@ -49,6 +53,8 @@ impl Destination {
             has_siblings,
             has_secrets: options.has_secrets(),
             memory,
+            is_schema_manual,
+            schema,
             generation,
             fitted,
             source,
@@ -66,6 +72,12 @@ impl Destination {
     pub fn source(&self) -> Option<Arc<dyn Store>> {
         let source = self.source.lock();
         source.clone().filter(|_| self.layout == Layout::Raw)
+    }
+
+    /// Returns the schema of the source, if the rows come from that database itself. A topic or a past state brings only
+    /// the definitions of its tables.
+    pub(crate) fn schema(&self) -> Option<&Schema> {
+        self.schema.as_ref().filter(|_| self.source().is_some())
     }
 
     /// Records that the destination's table has all columns of `shape`, the source's table.

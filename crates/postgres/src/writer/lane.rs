@@ -391,6 +391,12 @@ impl PgLane {
                 let added = types::add_missing(&self.destination, changes).await.map_err(Failure::Other)?;
                 if added { Ok(way) } else { Err(failure) }
             }
+            // The next session begins by creating the missing partition.
+            Failure::Other(error)
+                if self.destination.schema().is_some() && crate::conn::errors::lacks_partition(&error) =>
+            {
+                Err(Failure::Other(Error::new(Fault::StageLost, error.to_string())))
+            }
             failure => Err(failure),
         }
     }

@@ -124,6 +124,13 @@ impl Session {
         Ok(Self { client, statements, temporary, refused, logs_parameters, temporaries, schema })
     }
 
+    /// The same for work on whole tables and catalogs, where lookups by key would be slow.
+    pub(crate) async fn for_schema(destination: &Destination) -> Result<Self> {
+        Self::open(destination)
+            .await
+            .inspect(|session| session.client.send("reset enable_seqscan; reset enable_hashjoin"))
+    }
+
     /// Whether rows of the table `shape` must travel as COPY data, to stay out of the server's log. That applies only
     /// to Teleport's items, because they hold private keys. Hiding other rows would slow down every commit, because
     /// each table would need its own temporary table.

@@ -38,37 +38,43 @@ pub(crate) async fn add_missing(destination: &Destination, changes: &Changes) ->
     let session = Session::open(destination).await?;
     let mut any = false;
     for table in source.tables().await?.iter().filter(|table| written.contains(table.name.as_str())) {
-        let shape = Shape::of(table)?;
-        for one in &shape.types {
-            let parts = match &one.kind {
-                UserTypeKind::Enum(_) => LABELS,
-                UserTypeKind::Composite(_) => ATTRIBUTES,
-                _ => continue,
-            };
-            let name = qualified(&one.schema, &one.name);
-            let attempt = format!("write to table {:?} of the destination: its type {name}", shape.full_name());
-            let failed = |error| translate(&error, format!("look up type {name} at the destination"));
-            let there: Vec<String> = session.client.value(parts, &[&name]).await.map_err(failed)?;
-            let statements = match &one.kind {
-                UserTypeKind::Enum(labels) => additions(&name, labels, &there),
-                UserTypeKind::Composite(fields) => attributes(&name, fields, &there),
-                _ => Ok(Vec::new()),
-            };
-            for statement in statements.map_err(|why| Error::config(format!("cannot {attempt}{why}")))? {
-                if let Err(error) = session.client.batch_execute(&statement).await {
-                    let error = translate(&error, format!("{attempt} lacks a label or an attribute"));
-                    let by_hand = format!(
-                        "cannot {attempt} lacks a label or an attribute that this role may not add; run `{statement}` \
+        any |= extend(&session, &*Shape::of(table)?).await?;
+    }
+    Ok(any)
+}
+
+/// The same for the types of one table.
+pub(crate) async fn extend(session: &Session, shape: &Shape) -> Result<bool> {
+    let mut any = false;
+    for one in &shape.types {
+        let parts = match &one.kind {
+            UserTypeKind::Enum(_) => LABELS,
+            UserTypeKind::Composite(_) => ATTRIBUTES,
+            _ => continue,
+        };
+        let name = qualified(&one.schema, &one.name);
+        let attempt = format!("write to table {:?} of the destination: its type {name}", shape.full_name());
+        let failed = |error| translate(&error, format!("look up type {name} at the destination"));
+        let there: Vec<String> = session.client.value(parts, &[&name]).await.map_err(failed)?;
+        let statements = match &one.kind {
+            UserTypeKind::Enum(labels) => additions(&name, labels, &there),
+            UserTypeKind::Composite(fields) => attributes(&name, fields, &there),
+            _ => Ok(Vec::new()),
+        };
+        for statement in statements.map_err(|why| Error::config(format!("cannot {attempt}{why}")))? {
+            if let Err(error) = session.client.batch_execute(&statement).await {
+                let error = translate(&error, format!("{attempt} lacks a label or an attribute"));
+                let by_hand = format!(
+                    "cannot {attempt} lacks a label or an attribute that this role may not add; run `{statement}` \
                          there as the type's owner"
-                    );
-                    return Err(if error.fault() == Fault::Refused { Error::refused(by_hand) } else { error });
-                }
-                tracing::info!(
-                    %statement,
-                    "added the source's enum label or composite attribute to the destination's type"
                 );
-                any = true;
+                return Err(if error.fault() == Fault::Refused { Error::refused(by_hand) } else { error });
             }
+            tracing::info!(
+                %statement,
+                "added the source's enum label or composite attribute to the destination's type"
+            );
+            any = true;
         }
     }
     Ok(any)

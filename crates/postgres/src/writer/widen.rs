@@ -19,6 +19,7 @@ use super::session::Session;
 use super::target::{Target, TargetColumn};
 use crate::conn::translate;
 use crate::ddl;
+use crate::schema::Stage;
 use crate::shape::{Column, Shape};
 
 /// The end of some errors: what an operator must do after adding a column by hand.
@@ -39,6 +40,17 @@ pub(crate) async fn widen(
         return Ok(false);
     }
     let failed = |error| translate(&error, format!("create the types of table {:?} in the destination", target.name));
+    // The new columns may need types and functions. The source may be gone while a journal still has changes.
+    if let Some(schema) = destination.schema()
+        && additions.iter().any(|(column, _)| needs_objects(column))
+    {
+        let shapes = [Arc::clone(shape)];
+        let restored =
+            Box::pin(async { schema.restore(&Session::for_schema(destination).await?, &shapes, Stage::Types).await });
+        if !matches!(tokio::time::timeout(destination.endpoint.limits().facts, restored).await, Ok(Ok(_))) {
+            tracing::warn!(table = %target.name, "could not dump the types of new columns; creating them without owners");
+        }
+    }
     for statement in ddl::types(shape) {
         session.client.batch_execute(&statement).await.map_err(failed)?;
     }
@@ -71,6 +83,11 @@ pub(crate) async fn widen(
     }
     destination.record_fit(shape);
     Ok(true)
+}
+
+/// Whether a column names something outside of `pg_catalog`.
+fn needs_objects(column: &Column) -> bool {
+    column.default.iter().chain([&column.type_name]).any(|text| text.contains('.'))
 }
 
 /// Returns the columns that [`widen`] adds, each with its value in existing rows. Changes nothing.

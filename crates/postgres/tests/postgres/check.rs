@@ -115,7 +115,7 @@ async fn missing_write_permissions_at_the_destination_are_found() {
     let role = format!("{database}_role");
     server.psql(&database, &format!("create role {role} login password 'planted-check'"));
     server.psql(&database, "create table a (id int primary key); create table b (id int references a)");
-    let options = raw(&database, &role, "planted-check");
+    let options = Options { is_audit: true, ..raw(&database, &role, "planted-check") };
     let findings = check::destination(&options).await;
     assert!(has(&findings, Level::Error, "schema driftless"), "{findings:?}");
     assert!(has(&findings, Level::Error, "table \"public\".\"a\": the role may not write it"), "{findings:?}");
@@ -163,7 +163,7 @@ async fn a_server_log_that_would_show_rows_is_found() {
     let role = format!("{database}_role");
     server.psql(&database, &format!("create role {role} login password 'planted-check'"));
     server.psql(&database, &format!("alter role {role} set log_min_duration_statement = '1h'"));
-    let options = raw(&database, &role, "planted-check");
+    let options = Options { is_audit: true, ..raw(&database, &role, "planted-check") };
     let findings = check::destination(&options).await;
     assert!(has(&findings, Level::Error, "the server's log will contain all replicated rows"), "{findings:?}");
     let teleport = Options { layout: Layout::Cluster, tables: Vec::new(), ..options.clone() };

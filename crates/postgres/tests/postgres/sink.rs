@@ -37,6 +37,11 @@ fn raw_sink(server: &Pg, database: &str) -> PgSink {
     PgSink::new(&options(server, database, Layout::Raw)).unwrap()
 }
 
+/// A sink of tables whose values must stay out of the server's log.
+fn secret_sink(server: &Pg, database: &str) -> PgSink {
+    PgSink::new(&Options { is_audit: true, ..options(server, database, Layout::Raw) }).unwrap()
+}
+
 fn claim(lane: u16, lanes: u16, seen_epoch: Option<u64>) -> Claim {
     Claim {
         pipeline: PipelineId::new(PIPELINE),
@@ -328,7 +333,7 @@ async fn the_server_itself_refuses_a_duplicate_commit() {
 async fn a_failed_commit_leaves_neither_rows_nor_a_checkpoint() {
     let (server, database, table) = plain_table();
     server.psql(&database, "alter table t add constraint short check (length(v) < 5)");
-    let sink = raw_sink(server, &database);
+    let sink = secret_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
     let bad = vec![put(&table, &[Some("1"), Some("a")]), put(&table, &[Some("2"), Some("planted-value-in-a-row")])];
     let error = writer.commit(commit(1, bad)).await.unwrap_err();
@@ -926,7 +931,7 @@ async fn trigger_errors_never_reveal_row_values() {
          create trigger deny before insert on t for each row execute function deny(); \
          alter table t enable always trigger deny",
     );
-    let sink = raw_sink(server, &database);
+    let sink = secret_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
     for (id, code) in [("1", "42501"), ("2", "42P01")] {
         let error = writer.commit(commit(1, vec![put(&table, &[Some(id), Some("planted-value")])])).await.unwrap_err();

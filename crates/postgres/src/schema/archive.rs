@@ -1,0 +1,144 @@
+//! Runs `pg_dump` and `pg_restore`.
+
+use std::process::Stdio;
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::telemetry::waits::Waiting;
+use tempfile::NamedTempFile;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::process::Command;
+
+use super::MANUAL;
+use super::toc::{self, Entry};
+use crate::Endpoint;
+use crate::name::TableName;
+
+/// LIMIT: keys and indexes that are built at once. Each takes a connection and `maintenance_work_mem`.
+const JOBS: usize = 4;
+/// LIMIT: milliseconds for a table's lock. Below the usual `deadlock_timeout`, so that the dump gives way to a migration.
+const LOCK_TIMEOUT: &str = "--lock-wait-timeout=900";
+
+/// A schema in the custom format of `pg_dump`.
+pub(super) struct Archive {
+    file: NamedTempFile,
+    pub entries: Vec<Entry>,
+    /// The entries that do not belong to the pipeline, or not yet.
+    pub others: Vec<Entry>,
+}
+
+fn command(program: &str) -> Command {
+    let mut command = Command::new(program);
+    // With a host, Debian's wrapper takes its newest version.
+    command.envs([("LC_ALL", "C"), ("PGHOST", "localhost")]).stdin(Stdio::null()).kill_on_drop(true);
+    command
+}
+
+fn cannot_run(error: std::io::Error) -> Error {
+    Error::config(format!(
+        "cannot run pg_dump and pg_restore with temporary files: {error}; install PostgreSQL's client programs, or {MANUAL}"
+    ))
+}
+
+async fn output(command: &mut Command) -> Result<String> {
+    let output = command.output().await.map_err(cannot_run)?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+    let said = String::from_utf8_lossy(&output.stderr);
+    let why =
+        said.lines().find(|line| line.contains("error: ")).map_or_else(|| output.status.to_string(), str::to_owned);
+    let fault = if why.contains("permission denied") { Fault::Refused } else { Fault::Transient };
+    Err(Error::new(fault, format!("cannot read the schema: {why}; if this lasts, {MANUAL}")))
+}
+
+/// Fails unless the programs can read a server of the version `major`.
+pub(super) async fn require_version(major: i32) -> Result<()> {
+    let said = output(command("pg_dump").arg("--version")).await?;
+    match said.split(|c: char| !c.is_ascii_digit()).find_map(|digits| digits.parse::<i32>().ok()) {
+        Some(own) if own < major => Err(Error::config(format!(
+            "cannot copy the schema: pg_dump has version {own}, and a server has {major}; put newer client programs on \
+             the PATH, or {MANUAL}"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+impl Archive {
+    /// Dumps the schema of a database without these tables, which are not locked either.
+    pub(super) async fn dump(database: &Endpoint, without: &[TableName]) -> Result<Self> {
+        let (file, mut dump) = (NamedTempFile::new().map_err(cannot_run)?, command("pg_dump"));
+        database.configure(&mut dump).await?;
+        dump.args([
+            "--schema-only",
+            "--format=custom",
+            "--no-sync",
+            "--no-publications",
+            "--no-subscriptions",
+            LOCK_TIMEOUT,
+        ]);
+        dump.args(without.iter().map(|table| format!("--exclude-table={table}")));
+        let dumped = output(dump.args(["--exclude-schema=driftless", "--file"]).arg(file.path()));
+        driftless_core::telemetry::waits::waiting("pg_dump to read a schema", dumped).await?;
+        let mut archive = Self { file, entries: Vec::new(), others: Vec::new() };
+        archive.entries = toc::parse(&output(archive.reader().arg("--file=-")).await?)?;
+        Ok(archive)
+    }
+
+    fn reader(&self) -> Command {
+        let mut restore = command("pg_restore");
+        restore.args(["--verbose", "--no-tablespaces"]).arg(self.file.path());
+        restore
+    }
+
+    /// Returns the command that reads only `entries`, and a file that must outlive it.
+    fn reader_of(&self, entries: &[&Entry]) -> Result<(Command, NamedTempFile)> {
+        let (mut restore, list) = (self.reader(), NamedTempFile::new().map_err(cannot_run)?);
+        let numbers: Vec<_> = entries.iter().map(|entry| entry.id.to_string()).collect();
+        std::fs::write(&list, numbers.join("\n")).map_err(cannot_run)?;
+        restore.arg("--use-list").arg(list.path());
+        Ok((restore, list))
+    }
+
+    /// Returns the statement that removes `entry`; empty if there is none.
+    pub(super) async fn removal(&self, entry: &Entry) -> Result<String> {
+        let (mut restore, _list) = self.reader_of(&[entry])?;
+        let script = output(restore.args(["--clean", "--file=-"])).await?;
+        let first = script.split(toc::MARKER).next().unwrap_or_default().lines();
+        Ok(first.filter(|line| line.starts_with("DROP ") || line.starts_with("ALTER ")).collect())
+    }
+
+    /// Creates `entries` in `database`, and goes on after those that its server refuses. Returns the first lines of its
+    /// errors: the others may quote rows.
+    pub(super) async fn restore(
+        &self,
+        database: &Endpoint,
+        entries: &[&Entry],
+        options: &[&str],
+    ) -> Result<Vec<String>> {
+        let (mut restore, _list) = self.reader_of(entries)?;
+        database.configure(&mut restore).await?;
+        let slow = entries.iter().filter(|entry| entry.is(&["CONSTRAINT", "FK CONSTRAINT", "INDEX"])).count();
+        restore.args(options).arg(format!("--jobs={}", slow.clamp(1, JOBS)));
+        let mut child = restore.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().map_err(cannot_run)?;
+        let mut lines = BufReader::new(child.stderr.take().expect("stderr is piped")).split(b'\n');
+        let (mut refused, mut done, mut failure) = (Vec::new(), 0, None);
+        loop {
+            let _waits = Waiting::on(format!("pg_restore, which has finished {done} of {} objects", entries.len()));
+            let Some(line) = lines.next_segment().await.map_err(cannot_run)? else { break };
+            let line = String::from_utf8_lossy(&line);
+            match line.split_once("could not execute query: ") {
+                // A newer program sets what an older server does not know.
+                Some((_, why)) if why.contains("transaction_timeout") => {}
+                Some((_, why)) => refused.push(why.trim_start_matches("ERROR:").trim().to_owned()),
+                None if line.starts_with("pg_restore: error: ") => failure = failure.or(Some(line.into_owned())),
+                None => done += usize::from(line.contains("finished item ")),
+            }
+        }
+        let status = child.wait().await.map_err(cannot_run)?;
+        if let Some(why) = failure.or_else(|| status.code().is_none().then(|| status.to_string())) {
+            return Err(Error::transient(format!("cannot copy the schema: {why}")));
+        }
+        refused.iter().for_each(|error| tracing::warn!(error, "the destination refused a part of the schema"));
+        Ok(refused)
+    }
+}

@@ -1,0 +1,117 @@
+//! Lists the tables and partitions of both sides, and keeps the destination's partitions like the source's.
+//!
+//! Invariant: only a partition that driftless created is dropped or emptied, and a resync of its table follows.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use driftless_core::error::Result;
+use tokio_postgres::Client;
+
+use super::{Stage, failed};
+use crate::conn::Query as _;
+use crate::ddl::quote;
+use crate::name::TableName;
+use crate::shape::Shape;
+use crate::writer::session::get;
+
+const RELATIONS: &str = "\
+    with named as (select c.oid, n.nspname::text as schema, c.relname::text as name, c.relispartition, c.relpartbound \
+        from pg_class c join pg_namespace n on n.oid = c.relnamespace \
+        where c.relkind in ('r', 'p') and n.nspname !~ '^pg_' and n.nspname not in ('information_schema', 'driftless')) \
+    select c.oid, c.schema, c.name, r.schema, r.name, quote_ident(p.schema) || '.' || quote_ident(p.name), \
+        pg_get_expr(c.relpartbound, 0) \
+    from named c join named r on r.oid = coalesce(pg_partition_root(c.oid), c.oid) \
+        left join pg_inherits i on i.inhrelid = c.oid and c.relispartition left join named p on p.oid = i.inhparent";
+
+/// A table or a partition.
+pub(super) struct Relation {
+    pub oid: u32,
+    /// The table under whose name its rows are replicated.
+    pub root: TableName,
+    /// For a partition, its parent and its bounds in SQL.
+    pub place: Option<(String, String)>,
+}
+
+pub(super) type Relations = BTreeMap<TableName, Relation>;
+
+pub(super) async fn relations(client: &Client) -> Result<Relations> {
+    let one = |row| {
+        let name = |at| Result::Ok(TableName { schema: get(row, at)?, name: get(row, at + 1)? });
+        Ok((name(1)?, Relation { oid: get(row, 0)?, root: name(3)?, place: Option::zip(get(row, 5)?, get(row, 6)?) }))
+    };
+    let rows = client.rows(RELATIONS, &[]).await.map_err(failed)?;
+    rows.iter().map(one).collect()
+}
+
+/// The tables of both sides.
+pub(super) struct Inventory {
+    /// The replicated tables.
+    pub shapes: BTreeMap<TableName, Arc<Shape>>,
+    pub source: Relations,
+    pub sink: Relations,
+    /// The contents of `driftless.made_table`.
+    made: BTreeSet<String>,
+}
+
+impl Inventory {
+    pub(super) async fn read(source: &Client, sink: &Client, shapes: &[Arc<Shape>]) -> Result<Self> {
+        let has_records = sink.value("select to_regclass('driftless.made_table') is not null", &[]).await;
+        let made = match has_records.map_err(failed)? {
+            true => sink.values("select name from driftless.made_table", &[]).await.map_err(failed)?,
+            false => Vec::new(),
+        };
+        let (source, sink) = tokio::try_join!(relations(source), relations(sink))?;
+        let shapes = shapes.iter().map(|shape| (shape.table_name(), Arc::clone(shape))).collect();
+        Ok(Self { shapes, source, sink, made: made.into_iter().collect() })
+    }
+
+    /// Whether the destination has a table of this name that driftless did not create, and so does not alter.
+    pub(super) fn is_foreign(&self, name: &TableName) -> bool {
+        let root = self.source.get(name).map_or(name, |one| &one.root);
+        [name, root].iter().any(|name| self.sink.contains_key(name) && !self.made.contains(&name.text()))
+    }
+
+    /// Whether the destination has this table, or may get it at `stage`.
+    pub(super) fn may_exist(&self, name: &TableName, stage: Stage) -> bool {
+        self.sink.contains_key(name) || stage == Stage::Tables && self.made.contains(&name.text())
+    }
+
+    /// Whether a table of either side is replicated, or is a partition of such a table.
+    pub(super) fn is_replicated(&self, name: &TableName) -> bool {
+        self.source.get(name).or_else(|| self.sink.get(name)).is_some_and(|one| self.shapes.contains_key(&one.root))
+    }
+
+    /// The source's tables that driftless must create, and its partitions that it must attach.
+    pub(super) fn missing(&self) -> Vec<(&TableName, &Relation)> {
+        let own = self.source.iter().filter(|(name, _)| self.is_replicated(name) && !self.is_foreign(name));
+        own.filter(|(name, one)| self.sink.get(name).is_none_or(|there| there.place.is_none() && one.place.is_some()))
+            .collect()
+    }
+
+    /// The destination's partitions that the source no longer has in that place.
+    pub(super) fn stale(&self) -> Vec<(&TableName, &Relation)> {
+        let own = self.sink.iter().filter(|(name, one)| one.place.is_some() && self.made.contains(&name.text()));
+        let own = own.filter(|(_, one)| self.shapes.contains_key(&one.root) && self.source.contains_key(&one.root));
+        own.filter(|(name, one)| self.source.get(name).is_none_or(|now| now.place != one.place)).collect()
+    }
+
+    /// Attaches the partitions that exist, and gives them their rows that have arrived in a default partition.
+    pub(super) async fn attach(&self, source: &Client, sink: &Client) -> Result<()> {
+        for (name, one) in self.missing().into_iter().filter(|(name, _)| self.sink.contains_key(name)) {
+            let Some((parent, bounds)) = &one.place else { continue };
+            let within =
+                source.value("select coalesce(pg_get_partition_constraintdef($1), 'false')", &[&one.oid]).await;
+            let within: String = within.map_err(failed)?;
+            let columns: Vec<_> = self.shapes[&one.root].columns.iter().map(|column| quote(&column.name)).collect();
+            let columns = columns.join(", ");
+            let sql = format!(
+                "delete from {name}; with moved as (delete from {parent} where {within} returning {columns}) \
+                 insert into {name} ({columns}) overriding system value select * from moved; \
+                 alter table {parent} attach partition {name} {bounds}"
+            );
+            sink.batch_execute(&sql).await.map_err(failed)?;
+        }
+        Ok(())
+    }
+}

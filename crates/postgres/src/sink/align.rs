@@ -1,0 +1,70 @@
+//! Keeps the schema of a consistent replica like its source's: see [`driftless_core::endpoint::Database::align`].
+
+use std::sync::Arc;
+
+use driftless_core::endpoint::Alignment;
+use driftless_core::error::{Fault, Result};
+use driftless_core::model::{Finding, Table};
+
+use super::build;
+use crate::catalog;
+use crate::schema::Stage;
+use crate::shape::Shape;
+use crate::writer::destination::Destination;
+use crate::writer::session::Session;
+use crate::writer::target::Target;
+use crate::writer::{types, widen};
+
+pub(crate) async fn align(destination: &Destination, tables: &[Arc<Table>], how: Alignment) -> Result<Vec<Finding>> {
+    let Some(schema) = destination.schema() else { return Ok(Vec::new()) };
+    let (session, mut shapes) = (Session::for_schema(destination).await?, build::shapes(tables)?);
+    let there =
+        catalog::counterparts(&session.client, &shapes.iter().map(|shape| Shape::clone(shape)).collect::<Vec<_>>())
+            .await?;
+    let counterpart = |shape: &Shape| there.iter().find(|one| (&one.schema, &one.name) == (&shape.schema, &shape.name));
+    // Only the engine may create a table, because it then copies the rows.
+    shapes.retain(|shape| counterpart(shape).is_some());
+    if shapes.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (stage, mut found) = (if how == Alignment::Live { Stage::Live } else { Stage::Consistent }, Vec::new());
+    let mut note = |result: Result<bool>| match result {
+        Err(error) if matches!(error.fault(), Fault::Config | Fault::Refused) => {
+            found.push(Finding::of_error(&error));
+            Ok(())
+        }
+        result => result.map(|has_changed| {
+            if has_changed {
+                destination.tables_changed()
+            }
+        }),
+    };
+    if how != Alignment::Compare {
+        build::lock_tables(&session).await?;
+        // The stream brings a new column or label only with the next row.
+        for (shape, other) in shapes.iter().filter_map(|shape| Some((shape, counterpart(shape)?))) {
+            if shape.columns.iter().any(|column| other.column(&column.name).is_none())
+                && let Some(target) = Target::find(&session, &shape.schema, &shape.name).await?
+            {
+                note(widen::widen(&session, destination, &target, shape).await)?;
+            }
+            if shape
+                .types
+                .iter()
+                .any(|one| other.types.iter().any(|known| known.name == one.name && known.kind != one.kind))
+            {
+                note(types::extend(&session, shape).await)?;
+            }
+        }
+        note(schema.create_tables(&session, &shapes, false).await)?;
+        let mut restored = schema.restore(&session, &shapes, stage).await;
+        // A foreign key locks two tables, which a commit may lock in the other order.
+        if restored.as_ref().is_ok_and(|refused| refused.iter().flatten().any(|why| why.contains("deadlock"))) {
+            restored = schema.restore(&session, &shapes, stage).await;
+        }
+        note(restored.map(|refused| refused.is_some()))?;
+        schema.set_new_sequences(&session, &shapes).await?;
+    }
+    found.extend(schema.differences(&session, &shapes, stage).await?);
+    Ok(found)
+}

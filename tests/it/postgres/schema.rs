@@ -1,0 +1,145 @@
+//! A whole database is moved: its schema, later migrations, and the cutover.
+
+use std::process::Command;
+
+use driftless_testkit::pg;
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::PgDb;
+use driftless_testkit::until::PATIENCE;
+
+use super::tables::{route, until_alike};
+
+/// Returns a route whose source has `shop.sql`, with the roles `<name>_owner` and `<name>_app`.
+fn shop(name: &str) -> (PgDb, PgDb, Site) {
+    let (source, sink, site) = route(name);
+    source.run(&format!("create role {name}_owner; create role {name}_app"));
+    source.run(
+        &include_str!("shop.sql").replace("OWNER", &format!("{name}_owner")).replace("APP", &format!("{name}_app")),
+    );
+    let found = site.run("check", &[]);
+    assert_eq!(found.code, Some(1), "{}", found.stdout);
+    found.stdout.lines().filter(|line| line.trim().starts_with("create role")).for_each(|sql| drop(sink.run(sql)));
+    site.timing("tables=500ms");
+    (source, sink, site)
+}
+
+fn dump(db: &PgDb) -> String {
+    let options = ["--schema-only", "--no-publications", "--exclude-schema=driftless", &db.url()];
+    let dumped = Command::new(pg::bin_dir().join("pg_dump")).args(options).output().unwrap();
+    assert!(dumped.status.success());
+    // A server prints the constraint of `kind` in another way once it has read its own words.
+    let is_stable = |line: &&str| !line.starts_with('\\') && !line.contains("CONSTRAINT customer_kind_check");
+    str::from_utf8(&dumped.stdout).unwrap().lines().filter(is_stable).collect::<Vec<_>>().join("\n")
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn the_application_can_write_at_once_after_a_cutover() {
+    // Without `session_replication_role`, all triggers and foreign keys wait for the promotion.
+    for (name, rights) in [("cutover", "superuser"), ("cutover_plain", "in role cutover_plain_owner")] {
+        let (source, sink, site) = shop(name);
+        sink.run(&format!(
+            "create role {name} login password '{}' {rights}; alter database {} owner to {name}_owner",
+            pg::PASSWORD,
+            sink.name
+        ));
+        let config = std::fs::read_to_string(site.config()).unwrap();
+        std::fs::write(
+            site.config(),
+            config.replace(&sink.url(), &sink.url().replace("//postgres", &format!("//{name}"))),
+        )
+        .unwrap();
+        let _program = site.start("run", &[]);
+        site.until_caught_up(PATIENCE);
+        site.wait("the policy arrives", PATIENCE, || sink.run("select count(*) from pg_policy") == "1");
+        let write = format!(
+            "set role {name}_app; insert into customer (mail) values (nextval('ticket')::text);
+             insert into sale (day, customer, price) values (2, 1, 7)"
+        );
+        source.run(&write);
+        source.run(&format!("set role {name}_owner; create sequence late; select nextval('late')"));
+        site.until_caught_up(PATIENCE);
+        let promoted = site.run("promote", &[]);
+        assert!(
+            promoted.stdout.contains("Point the application at postgresql"),
+            "{}{}",
+            promoted.stdout,
+            promoted.stderr
+        );
+        assert_eq!(dump(&sink), dump(&source));
+        let rows = "select * from customer c left join sale s on s.customer = c.id order by c.id, s.id";
+        assert_eq!(sink.run(rows), source.run(rows));
+        assert_eq!(sink.run("select sum, nextval('late') > 1 from a_total"), "12|t");
+        sink.run(&write);
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn additions_are_followed_and_other_migrations_come_with_their_statements() {
+    let route @ (source, sink, site) = &shop("migrated");
+    source.run("drop trigger always on customer");
+    let _program = site.start("run", &[]);
+    for addition in [
+        "create index by_visits on customer (visits); alter table customer add note text; alter type mood add value 'high'",
+        "create type tier as enum ('gold'); alter type tier owner to migrated_owner; alter table customer add tier tier",
+        "create table sale_2 partition of sale for values from (10) to (20); insert into sale (day) values (10)",
+        "create table sale_rest partition of sale default",
+        "create table sale_3 partition of sale for values from (20) to (30); insert into sale (day) values (20), (99)",
+        "create table review (id serial primary key, customer int references customer); grant update on customer to migrated_app",
+    ] {
+        site.until_caught_up(PATIENCE);
+        source.run(addition);
+        site.wait(addition, PATIENCE, || dump(sink) == dump(source));
+        until_alike(route, "select tableoid::regclass, * from sale order by id");
+    }
+    source.run(
+        "drop index by_visits; alter table customer alter visits drop not null, alter note set default 'x', add check (id > 0);
+         revoke insert on customer from migrated_app; alter table review owner to migrated_owner;
+         create or replace function util.positive(numeric) returns bool language sql immutable as 'select $1 >= 0'",
+    );
+    site.until("the status names the difference", PATIENCE, |status| {
+        status["reason"].to_string().contains("schemas differ")
+    });
+    let refused = site.run("promote", &[]);
+    assert!(refused.code == Some(2) && refused.stderr.contains("schemas differ"), "{}", refused.stderr);
+    for line in site.run("check", &["--json"]).stdout.lines() {
+        let finding: serde_json::Value = serde_json::from_str(line).unwrap();
+        if finding["what"].as_str().is_some_and(|what| what.contains(" in schema ")) {
+            sink.run(finding["fix"].as_str().unwrap());
+        }
+    }
+    assert_eq!(dump(sink), dump(source));
+    assert_eq!(site.run("promote", &[]).code, Some(0));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_chosen_table_comes_with_what_it_needs_and_no_more() {
+    let (_source, sink, site) = shop("chosen");
+    std::fs::write(site.config(), std::fs::read_to_string(site.config()).unwrap().replace("public.*", "public.sale"))
+        .unwrap();
+    let cloned = site.run("clone", &[]);
+    assert!(cloned.code == Some(0) && !cloned.stderr.contains("the destination refused"), "{}", cloned.stderr);
+    let objects = "select to_regclass('sale_1'), to_regproc('visit'), to_regclass('customer'), to_regtype('span'), to_regclass('shown')";
+    assert_eq!(sink.run(objects), "sale_1|visit|||");
+}
+
+#[test]
+fn without_the_programs_the_operator_loads_the_schema() {
+    let (source, sink, mut site) = route("by_hand");
+    let table = "create table t (id int primary key)";
+    source.run(&format!("{table}; insert into t values (1)"));
+    site.start_within(["env", "PATH=/nowhere"].map(str::to_owned).into());
+    let refuses = |words: &str| {
+        let refused = site.run("clone", &[]);
+        assert!(refused.code == Some(2) && refused.stderr.contains(words), "{}", refused.stderr);
+    };
+    refuses("set `schema: manual`");
+    let config = std::fs::read_to_string(site.config()).unwrap();
+    std::fs::write(site.config(), config.replace("raw }", "raw, schema: manual }")).unwrap();
+    refuses("\"public.t\" does not exist");
+    sink.run(table);
+    site.done("clone", &[]);
+    assert_eq!(sink.run("select * from t"), "1");
+}
