@@ -89,8 +89,10 @@ impl Converter for Items {
         }
         let revision = self.sink.holds_revision(&source.revision);
         let slack = self.source.slack().max(self.sink.slack());
+        // A destination rounds up. So an earlier expiry there is a renewal that it has missed.
+        let early = self.source.slack().max(slack / 5) + lag;
         if let (Some(a), Some(b)) = (source.expires, sink.expires)
-            && ((-slack..=slack + lag).contains(&(a - b)) || (slack > 0 && a.min(b) >= FAR_FUTURE))
+            && ((-slack..=early).contains(&(a - b)) || (slack > 0 && a.min(b) >= FAR_FUTURE))
         {
             sink.expires = source.expires;
         }

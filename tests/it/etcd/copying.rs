@@ -5,7 +5,7 @@ use driftless_testkit::etcd::{self, Etcd};
 use driftless_testkit::etcddb::{EtcdDb, Lines, assert_near, lines};
 use driftless_testkit::program::Site;
 use driftless_testkit::scale::{figure, pick};
-use driftless_testkit::teleport::{SqliteDb, items, now_us};
+use driftless_testkit::teleport::{Item, SqliteDb, items, now_us, uuid};
 
 fn count() -> usize {
     pick(2_000, 50_000)
@@ -68,4 +68,23 @@ fn a_wrong_prefix_and_a_missing_server_are_errors_and_create_nothing() {
     assert_eq!(checked.code, Some(1), "{}", checked.stderr);
     let said = format!("{}{}", checked.stdout, checked.stderr);
     assert!(said.contains("connect to etcd at 127.0.0.1:1"), "{said}");
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_comparison_finds_a_renewal_of_a_few_seconds() {
+    let (site, now) = (Site::new("renewed", ""), now_us());
+    let item = |seconds: i128| Item {
+        key: "/nodes/a".into(),
+        value: Some(b"{}".into()),
+        expires: Some((now + seconds * 1_000_000) * 1_000),
+        revision: uuid(1),
+    };
+    let source = SqliteDb::create(site.folder().join("src"), &[item(3600)]);
+    let sink = EtcdDb::empty(etcd::sink(), "renewed");
+    site.configure(&format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()));
+    site.done("clone", &[]);
+    site.done("verify", &[]);
+    source.put(&item(3614));
+    assert_eq!(site.run("verify", &["--json"]).json()["different"], 1);
 }
