@@ -390,7 +390,7 @@ async fn a_child_shard_listed_long_after_its_sibling_is_read() {
         shards.iter().filter(|shard| !shard["ParentShardId"].is_null()).count()
     };
     while children() == 0 {
-        source.service.advance(5);
+        source.service.advance(1);
     }
     assert_eq!(children(), 1, "the two shards must appear in separate listings; choose another seed");
     reading.ends(1).await;
