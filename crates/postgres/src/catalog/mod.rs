@@ -12,6 +12,8 @@ mod pattern;
 mod read;
 mod types;
 
+use std::time::{Duration, Instant};
+
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Layout;
 pub use pattern::{Pattern, covers};
@@ -101,7 +103,7 @@ impl Found {
 /// Refused if a pattern matches no table that the role can see, or if Teleport's table is missing. Config if Teleport's
 /// table differs from what Teleport creates.
 pub async fn find(client: &Client, scope: &Scope, need: Need) -> Result<Found> {
-    in_transaction(client, async {
+    in_transaction(client, || async move {
         let patterns = match scope {
             Scope::Teleport => {
                 let found = teleport(client, need).await?;
@@ -127,7 +129,7 @@ pub async fn find(client: &Client, scope: &Scope, need: Need) -> Result<Found> {
 /// # Errors
 /// Config if a table lacks a column of the source's key.
 pub(crate) async fn counterparts(client: &Client, sources: &[Shape]) -> Result<Vec<Shape>> {
-    in_transaction(client, async {
+    in_transaction(client, || async move {
         let oids = read::named(client, sources).await?;
         let mut found = read::tables(client, read::Selection::Oids(&oids), Need::Columns).await?;
         for shape in &mut found.tables {
@@ -147,7 +149,7 @@ pub(crate) async fn counterparts(client: &Client, sources: &[Shape]) -> Result<V
 /// # Errors
 /// Config if the table differs from what Teleport creates.
 pub(crate) async fn teleport_counterpart(client: &Client) -> Result<Option<Shape>> {
-    Ok(in_transaction(client, teleport(client, Need::Scan)).await?.all()?.pop())
+    Ok(in_transaction(client, || teleport(client, Need::Scan)).await?.all()?.pop())
 }
 
 /// Reads the definition of Teleport's table, if there is one. The definition always says that rows are in
@@ -190,7 +192,7 @@ fn adopt_key_and_format(shape: &mut Shape, source: &Shape) -> Result<()> {
 /// Reads the definitions of the tables `oids`, which must not be partitions. `binary` says whether the source encodes
 /// rows in binary form. Do not call it within a transaction.
 pub(crate) async fn by_oid(client: &Client, oids: &[u32], need: Need, binary: bool) -> Result<Found> {
-    in_transaction(client, async {
+    in_transaction(client, || async move {
         let mut found = read::tables(client, read::Selection::Oids(oids), need).await?;
         found.tables.iter_mut().for_each(|shape| set_form(shape, binary));
         Ok(found)
@@ -276,13 +278,21 @@ pub(crate) async fn has_free_sequences(client: &Client, scope: &Scope) -> Result
     Ok(!read::free_sequences(client, patterns).await?.is_empty())
 }
 
-async fn in_transaction<T>(client: &Client, work: impl Future<Output = Result<T>>) -> Result<T> {
-    client.send("begin isolation level repeatable read read only");
-    let result = Box::pin(work).await;
-    client.send("rollback");
-    match result {
-        Err(error) if error.code() == Some(LOCKED) => Err(locked(client).await.unwrap_or(error)),
-        result => result,
+/// Reading definitions locks one table after another. A migration may lock them in another order, and the server would
+/// cancel it after `deadlock_timeout`. So this gives way long before that, and begins again.
+async fn in_transaction<T, F: Future<Output = Result<T>>>(client: &Client, work: impl Fn() -> F) -> Result<T> {
+    /// LIMIT: how long a table may be locked before that is reported.
+    const PATIENCE: Duration = Duration::from_secs(10);
+    let begun = Instant::now();
+    loop {
+        client.send("begin isolation level repeatable read read only; set local lock_timeout = '100ms'");
+        let result = Box::pin(work()).await;
+        client.send("rollback");
+        match result {
+            Err(error) if error.code() == Some(LOCKED) && begun.elapsed() < PATIENCE => {}
+            Err(error) if error.code() == Some(LOCKED) => return Err(locked(client).await.unwrap_or(error)),
+            result => return result,
+        }
     }
 }
 

@@ -16,7 +16,7 @@ use crate::name::TableName;
 /// LIMIT: keys and indexes that are built at once. Each takes a connection and `maintenance_work_mem`.
 const JOBS: usize = 4;
 /// LIMIT: milliseconds for a table's lock. Below the usual `deadlock_timeout`, so that the dump gives way to a migration.
-const LOCK_TIMEOUT: &str = "--lock-wait-timeout=900";
+const LOCK_TIMEOUT: &str = "--lock-wait-timeout=300";
 
 /// A schema in the custom format of `pg_dump`.
 pub(super) struct Archive {
