@@ -75,9 +75,11 @@ fn log_files_lose_no_event_whatever_happens_to_them() {
     source.append("a", 7, &format!("{}\n", &half[9..]));
     // A new day, a new server, a wrong clock, and logrotate.
     let newest = [("a", 6, 3), ("b", 6, 4), ("a", -400, 5), ("a", 5, 6)].map(|(server, day, n)| append(server, day, n));
+    expect(7, 0);
     std::fs::rename(&oldest, oldest.with_extension("log.gz")).unwrap();
     expect(7, 0);
     running.kill();
+    // A closed file grows by less than logrotate has taken away.
     append("a", 6, 7);
     let _running = site.start("run", &[]);
     expect(8, 1);

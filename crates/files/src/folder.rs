@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 
 use driftless_core::entry::Entry;
 use driftless_core::error::{Error, Result};
@@ -34,6 +35,8 @@ pub(crate) struct LogFile {
     pub(crate) series: String,
     pub(crate) day: Date,
     pub(crate) size: u64,
+    /// When it was last written, in microseconds since 1970.
+    pub(crate) modified: u64,
     /// Whether its series has a later file.
     pub(crate) is_closed: bool,
 }
@@ -85,7 +88,9 @@ pub(crate) fn list(root: &Path) -> Result<Listing> {
                 Ok(at) if metadata.is_file() && at.strftime("%F.%T.log").to_string() == file => {
                     // A file from a wrong clock must not close those that come after it.
                     let series = if Some(at.date()) > today { name.clone() } else { format!("{folder}{}", at.time()) };
-                    found.files.push(LogFile { name, series, day: at.date(), size: metadata.len(), is_closed: true });
+                    let modified = metadata.modified().map_err(&failed)?.duration_since(UNIX_EPOCH).unwrap_or_default();
+                    let (size, modified) = (metadata.len(), modified.as_micros() as u64);
+                    found.files.push(LogFile { name, series, day: at.date(), size, modified, is_closed: true });
                 }
                 _ => found.skipped.extend((metadata.is_symlink() || file.contains(".log") || !is_text).then_some(name)),
             }

@@ -26,6 +26,8 @@ use crate::store::LogStore;
 struct Bookmark {
     day: Date,
     offset: u64,
+    /// When an earlier file of the series was last written. Unlike `earlier`, no removal can make up for its growth.
+    modified: u64,
     /// Bytes in the earlier files of the series.
     earlier: u64,
     fingerprint: u64,
@@ -33,18 +35,21 @@ struct Bookmark {
 
 impl Bookmark {
     fn new(series: &[LogFile], day: Date, file: &File, offset: u64) -> io::Result<Self> {
-        let earlier = series.iter().take_while(|file| file.day < day).map(|file| file.size).sum();
-        Ok(Self { day, offset, earlier, fingerprint: fingerprint(file, offset)? })
+        let closed = || series.iter().take_while(|file| file.day < day);
+        let modified = closed().map(|file| file.modified).max().unwrap_or_default();
+        let earlier = closed().map(|file| file.size).sum();
+        Ok(Self { day, offset, modified, earlier, fingerprint: fingerprint(file, offset)? })
     }
 
     fn position(self) -> Position {
-        Position::at(format!("{}/{:015}/{:015}/{}", self.day, self.offset, self.earlier, self.fingerprint))
+        let Self { day, offset, modified, earlier, fingerprint } = self;
+        Position::at(format!("{day}/{offset:015}/{modified:017}/{earlier:015}/{fingerprint}"))
     }
 
     fn of(position: &Position) -> Option<Self> {
         let mut parts = str::from_utf8(position.boundary()?).ok()?.split('/');
         let (day, mut number) = (parts.next()?.parse().ok()?, || parts.next()?.parse().ok());
-        Some(Self { day, offset: number()?, earlier: number()?, fingerprint: number()? })
+        Some(Self { day, offset: number()?, modified: number()?, earlier: number()?, fingerprint: number()? })
     }
 }
 
@@ -148,8 +153,8 @@ impl Follower {
                 now if now.fingerprint != known.fingerprint => {
                     return Err(lost(format!("{} was rewritten", file.name)));
                 }
-                now if now.earlier > known.earlier => {
-                    return Err(lost(format!("a file before {} has grown", file.name)));
+                now if now.earlier > known.earlier || now.modified > known.modified => {
+                    return Err(lost(format!("a file before {} has changed", file.name)));
                 }
                 now => now,
             };
