@@ -143,7 +143,7 @@ fn value_and_expiry_survive_every_etcd_route() {
 fn etcd_expiries_are_compared_with_lease_tolerance() {
     for (from, to) in WITH_ETCD {
         let converter = route(from, to);
-        let early = if from.to_string() == "etcd" { 15 } else { 3 };
+        let early = if from == ETCD { 15 } else { 3 };
         for (apart, equal) in [(0, true), (15, true), (-early, true), (16, false), (-early - 1, false)] {
             let source = stored(from, "/k", &item(b"v", Some(E), ""));
             let sink = stored(to, "/k", &item(b"v", Some(E + apart * 1_000_000_000), ""));

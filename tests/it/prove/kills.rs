@@ -135,8 +135,11 @@ fn route(name: &str, source: &Side, sink: &Side) {
 /// `then` while the program still runs and the writer has stopped. Returns a summary.
 pub fn killed(name: &str, source: &Side, sink: &Side, kills: Histogram, then: impl FnOnce(&Site)) -> String {
     let stream = name.replace('→', "-to-").replace(' ', "-");
+    // A cluster on Google's emulator is so small that the writer deletes more than a fifth of it.
+    let is_small = [source, sink].iter().any(|side| matches!(side, Side::Firestore(..)));
+    let brake = if is_small { "brake: { percent: 100 }" } else { "" };
     let yaml = format!(
-        "name: kills-{stream}\nsrc: {}\ndst: {}\nmemory: 16MiB\nparallel: 4\nlanes: 1",
+        "name: kills-{stream}\nsrc: {}\ndst: {}\nmemory: 16MiB\nparallel: 4\nlanes: 1\n{brake}",
         source.yaml(),
         sink.yaml()
     );
