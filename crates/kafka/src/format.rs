@@ -4,6 +4,7 @@
 //! written by Kafka Connect's `JsonConverter`. The header [`HEADER`] has what driftless needs to restore the exact row.
 //! The header also says where the body is, so a reader need not know the format.
 
+use std::borrow::Cow;
 use std::ffi::CStr;
 use std::io::Write as _;
 use std::sync::Arc;
@@ -13,7 +14,8 @@ use base64::engine::general_purpose::STANDARD;
 use bincode::{BorrowDecode, Encode};
 use driftless_core::convert::columns::{Columns, Description, Type};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Micros, Op, Row};
+use driftless_core::model::{Micros, Op, Row, shown};
+use memchr::memmem;
 use serde_json::{Value, json};
 
 use crate::convert;
@@ -29,6 +31,9 @@ pub(crate) const HEADER: &str = match C_HEADER.to_str() {
 
 /// The field of a key in which Debezium names the table, if several tables share a topic.
 const TABLE_FIELD: &str = "__dbz__physicalTableIdentifier";
+
+/// LIMIT: from a body of this size on, the header does not repeat the largest value.
+const LARGE: usize = 16 << 10;
 
 /// How keys and values are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -67,6 +72,9 @@ pub(crate) enum Effect<'a> {
     /// A record without a value, so that compaction removes the key. In the JSON formats, a tombstone follows each
     /// [`Effect::Delete`].
     Tombstone,
+    /// A put of a large row. Its body is `before`, one column's value, and `after`. The bytes `start..end` of the
+    /// record's value hold that column as a JSON string.
+    Split { before: &'a [u8], after: &'a [u8], start: usize, end: usize, is_base64: bool },
 }
 
 /// The header [`HEADER`] inside its seal: these fields in bincode's standard encoding.
@@ -111,9 +119,24 @@ impl<'a> Header<'a> {
                 STANDARD.decode_vec(value.get(start..end).ok_or_else(damaged)?, scratch).map_err(|_| damaged())?;
                 Some(scratch)
             }
+            Effect::Split { before, after, start, end, is_base64 } => {
+                let text = value.get(start..end).and_then(|json| serde_json::from_slice::<String>(json).ok());
+                let middle = text.as_deref().and_then(|text| bytes(text, is_base64)).ok_or_else(damaged)?;
+                *scratch = [before, &middle, after].concat();
+                Some(scratch)
+            }
             Effect::Delete | Effect::Tombstone => None,
         })
     }
+}
+
+fn bytes(text: &str, is_base64: bool) -> Option<Cow<'_, [u8]>> {
+    if is_base64 { STANDARD.decode(text).ok().map(Cow::Owned) } else { Some(text.as_bytes().into()) }
+}
+
+/// Returns the longest string, and its column.
+fn longest(values: &[Value]) -> Option<(usize, &str)> {
+    values.iter().enumerate().filter_map(|(at, value)| Some((at, value.as_str()?))).max_by_key(|(_, text)| text.len())
 }
 
 fn damaged() -> Error {
@@ -200,9 +223,32 @@ impl Encoder {
             self.write_value(row, &values, now, value).map_err(|_| Error::bug("cannot write the value of a record"))?;
         Ok(match row.op {
             Op::Put if self.is_item => Effect::Item { prefix: &row.body[..convert::prefix(row.body)?.1], start, end },
-            Op::Put => Effect::Body(row.body),
+            Op::Put => self.split(row.body, &values, value).unwrap_or(Effect::Body(row.body)),
             _ => Effect::Delete,
         })
+    }
+
+    /// Returns [`Effect::Split`] if `body` is large, and has the very bytes of the longest string in `envelope`.
+    fn split<'r>(&self, body: &'r [u8], values: &[Value], envelope: &[u8]) -> Option<Effect<'r>> {
+        let (column, text) = (body.len() >= LARGE).then(|| longest(values))??;
+        let is_base64 = self.fields[column].1 == Type::Bytes;
+        let (middle, json) = (bytes(text, is_base64)?, serde_json::to_vec(text).ok()?);
+        let (at, start) = (memmem::find(body, &middle)?, memmem::find(envelope, &json)?);
+        let (before, after) = (&body[..at], &body[at + middle.len()..]);
+        Some(Effect::Split { before, after, start, end: start + json.len(), is_base64 })
+    }
+
+    /// Names a row and its largest column for an error. Shows the key only if it has nothing but numbers: text may be a
+    /// secret.
+    pub(crate) fn describe(&self, row: Row<'_>) -> String {
+        let name = match self.columns.key(row.table, row.key) {
+            Ok(key) if key.iter().all(Value::is_number) => format!("{} {}", row.table.name, Value::Array(key)),
+            _ => shown(&row.table.name, row.key),
+        };
+        match longest(&self.columns.values(row).unwrap_or_default()).filter(|_| !row.table.name.is_empty()) {
+            Some((column, text)) => format!("{name} (column {} {} bytes)", self.fields[column].0, text.len()),
+            None => name,
+        }
     }
 
     fn write_key(&self, keys: &[Value], out: &mut Vec<u8>) -> std::io::Result<()> {

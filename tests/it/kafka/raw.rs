@@ -206,3 +206,27 @@ fn a_mirrored_topic_is_refused() {
         assert!(refused.code == Some(code) && said.contains("it is a mirror of topic"), "{said}");
     }
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn a_record_has_a_large_value_once_and_a_larger_one_is_named() {
+    let (source, sink) = (PgDb::empty(pg::primary(), "once"), PgDb::empty(pg::secondary(), "once"));
+    source.run(
+        r#"create table t (id int primary key, a text, b bytea, c jsonb, z int default 9);
+           insert into t (id, a) values (1, repeat('twenty letters, ä "\', 215000));
+           insert into t (id, b) values (2, repeat('b', 4300000)::bytea);
+           insert into t (id, c) values (3, jsonb_build_object('c', repeat('c', 4300000)))"#,
+    );
+    let (capture, applier, topic) = tables("once", &source, &sink);
+    kafka::shared().create(&topic, 3, &[("cleanup.policy", "compact"), ("max.message.bytes", "6000000")]);
+    capture.done("clone", &[]);
+    applier.done("clone", &[]);
+    let rows = "select md5(t::text) from t order by id";
+    assert_eq!(sink.run(rows), source.run(rows));
+    source.run("insert into t (id, a) values (4, repeat('a', 6100000))");
+    let refused = capture.run("run", &[]).stderr;
+    assert!(
+        refused.contains("public.t [4] (column \"a\": 6100000 bytes)") && refused.contains("=6291456"),
+        "{refused}"
+    );
+}

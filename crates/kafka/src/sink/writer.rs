@@ -90,7 +90,6 @@ impl TopicLane {
         self.record.checkpoint.retain(|partition| !commit.forget.contains(partition));
         self.record.checkpoint.merge(&commit.upto);
         self.note_tables()?;
-        self.transactions.open()?;
         self.write_changes(&commit.changes)?;
         self.state.advance(commit.number, &self.record.checkpoint);
         self.finish()?;
@@ -182,13 +181,16 @@ impl TopicLane {
         Ok(())
     }
 
+    /// Opens a transaction, and sends `changes`.
     fn write_changes(&mut self, changes: &Changes) -> Result<()> {
         let (now, index) = (driftless_core::timing::wall_clock(), Arc::clone(&self.sink.index));
         if changes.iter().all(|row| matches!(row.op, Op::Put | Op::Delete)) {
+            self.transactions.open()?;
             return self.write_by_partition(changes, now);
         }
-        // The index shows the topic as it was before this transaction.
+        // The index may have to read the whole topic first, and a transaction would time out meanwhile.
         index.with(|rows| {
+            self.transactions.open()?;
             for row in rows_of(changes) {
                 match row.op {
                     Op::Put | Op::Delete => self.write_row(row, now)?,
@@ -308,11 +310,11 @@ impl TopicLane {
             return Err(Error::rejected(format!(
                 "cannot write {0} to topic {1}: its record has {size} bytes, but the topic takes only {limit}; run \
                  `kafka-configs.sh --bootstrap-server {2} --alter --topic {1} --add-config max.message.bytes={3}`, and \
-                 start again",
-                shown(&row.table.name, row.key),
+                 start again; if the brokers do not allow that, leave the row or its table out of the pipeline",
+                self.new_encoder(row.table)?.describe(row),
                 options.topic,
                 options.connection.brokers,
-                size.next_power_of_two()
+                size.next_multiple_of(1 << 20)
             )));
         }
         let mut headers =
