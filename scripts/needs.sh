@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs what is missing for a build ("build"), for the gate ("servers"), for the long tier beside those ("long"), or
 # for the tests of the status page ("browser"), the alert rules ("monitoring"), the Debian package ("packages") and Azure
-# ("azure"). Changes nothing if nothing is missing.
+# ("azure"), or for the benchmark of a move ("peers"). Changes nothing if nothing is missing.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -74,10 +74,11 @@ for part in "$@"; do
       /usr/bin/python3 -c 'import selenium' 2>/dev/null || missing+=(python3-selenium)
       need curl curl
       ;;
+    peers) need pgcopydb pgcopydb ;;
     monitoring) need promtool prometheus ;;
     azure) need npm nodejs npm ;;
     packages) need mmdebstrap mmdebstrap ;;
-    *) echo "usage: needs.sh [build] [servers] [long] [browser] [monitoring] [packages] [azure]" >&2; exit 2 ;;
+    *) echo "usage: needs.sh [build] [servers] [long] [browser] [monitoring] [packages] [azure] [peers]" >&2; exit 2 ;;
   esac
 done
 
