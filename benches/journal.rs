@@ -479,6 +479,7 @@ async fn engine(span: Span, total: u64) -> Duration {
             parallel: 1,
             mode: Mode::Mirror,
             brake: None,
+            isolates_tables: false,
             permissions: Permissions { force: true, ..Permissions::default() },
             timing: Timing::default(),
         },

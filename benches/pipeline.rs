@@ -77,6 +77,7 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
             parallel: 1,
             mode: Mode::Mirror,
             brake: None,
+            isolates_tables: false,
             permissions: Permissions { force: true, ..Permissions::default() },
             timing: Timing::default(),
         },

@@ -16,7 +16,8 @@ use crate::ops::cost::{cost, monthly};
 use crate::ops::objects::{self, ObjectRoute};
 use crate::ops::outcome::{CheckResult, Policy};
 use crate::ops::route::Route;
-use crate::ops::status::inspect;
+use crate::ops::status::{inspect, is_copied_once};
+use crate::ops::view::was_consistent;
 use crate::ops::{backup, hold, owner, pair, shared, standby, work};
 
 /// Returns the findings about a pipeline that copies objects.
@@ -195,7 +196,10 @@ impl Findings {
         if self.has_no_errors("src") {
             self.check_unseen("src", &*route.source.inspector).await;
             self.check_unseen("dst", &*route.sink.inspector).await;
-            self.check_schema(&route).await;
+            // Keys and foreign keys are not missing while they wait for the rows.
+            if record.as_ref().is_none_or(|record| is_copied_once(record) || was_consistent(&record.frontier())) {
+                self.check_schema(&route).await;
+            }
         }
         if self.has_answered("src") {
             self.check_cost(&route, pipeline.src.traits().is_billed, record.is_none()).await;

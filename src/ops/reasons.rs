@@ -56,6 +56,8 @@ fn sentence(reason: &Reason) -> String {
         | Reason::Problem(text)
         | Reason::Waiting(text)
         | Reason::Differs(text) => text.clone(),
+        Reason::StaleTables(names) => format!("the resync of {} is not finished", names.join(", ")),
+        Reason::StoppedTables(names, error) => format!("stopped {}: {error}", names.join(", ")),
         Reason::Held(hold) => hold.to_string(),
         Reason::Unwritten(1) => "1 change was received and is not in the replica yet".into(),
         Reason::Preparing => "preparing the source".into(),

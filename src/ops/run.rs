@@ -374,7 +374,7 @@ async fn saving_progress<T>(
             applied.iter().for_each(|topic| status.update(|status| status.delay = topic.delay(wall_clock())));
             tokio::time::sleep(route.timing.periods.tick).await;
             let status = status.get();
-            if let (Some(complete), true) = (status.complete, status.consistent && !status.is_unconfirmed()) {
+            if let (Some(complete), true) = (status.complete_in_all(), status.consistent) {
                 route.local.save_complete(complete);
                 filled.iter().for_each(|topic| topic.publish(status.lag.unwrap_or_default(), complete));
             }
@@ -386,8 +386,8 @@ async fn saving_progress<T>(
         never = clock::watch(route, status) => match never {},
         result = pipeline => {
             let status = status.get();
-            let is_whole = status.is_settled && !status.is_unconfirmed() && was_consistent(&status.frontier);
-            status.complete.filter(|_| is_whole).inspect(|at| route.local.save_complete(*at));
+            let is_whole = status.is_settled && was_consistent(&status.frontier);
+            status.complete_in_all().filter(|_| is_whole).inspect(|at| route.local.save_complete(*at));
             result
         }
         never = note => never,

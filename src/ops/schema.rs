@@ -6,7 +6,7 @@ use driftless_core::endpoint::{Alignment, Database};
 use driftless_core::error::{Fault, Result};
 use driftless_core::model::{Finding, Level};
 use driftless_core::timing::wall_clock;
-use driftless_engine::status::StatusHandle;
+use driftless_engine::status::{Status, StatusHandle};
 
 use crate::ops::route::Route;
 
@@ -18,9 +18,16 @@ pub(super) fn database(route: &Route) -> Option<&dyn Database> {
 /// Calls [`Database::align`] with the source's current tables. If the pipeline is `running`, first lets it catch up.
 pub(super) async fn align(route: &Route, running: Option<&StatusHandle>, how: Alignment) -> Result<Vec<Finding>> {
     let Some(database) = database(route) else { return Ok(Vec::new()) };
-    let (tables, now) = (route.source.store.tables().await?, wall_clock());
-    while running.is_some_and(|status| status.update(|status| !status.consistent || status.complete < Some(now))) {
+    let (mut tables, now) = (route.source.store.tables().await?, wall_clock());
+    let is_behind =
+        |status: &mut Status| !status.consistent || status.complete < Some(now) || status.is_any_table_due();
+    while running.is_some_and(|status| status.update(is_behind)) {
         tokio::time::sleep(route.timing.periods.tick / 4).await;
+    }
+    // Nothing can be added to a definition that is outdated. A stopped table is compared when it runs again.
+    if let Some(stale) = running.map(|status| status.get().stale_tables) {
+        let current = route.source.store.tables().await?;
+        tables.retain(|table| current.contains(table) && !stale.contains_key(&table.name));
     }
     match database.align(&tables, how).await {
         Err(error) if matches!(error.fault(), Fault::Config | Fault::Refused) => Ok(vec![Finding::of_error(&error)]),

@@ -188,10 +188,13 @@ fn from_records(name: &str, extent: &str, record: Option<&PipelineRecord>, head:
     let whole = record.is_some_and(|record| next_step(record, extent) == Plan::Follow);
     let covered = whole && head.is_some_and(|head| !head.is_empty() && frontier.covers(head));
     let was_consistent = covered || was_consistent(&frontier);
+    let stale: Vec<_> = frontier.stale_tables().map(str::to_owned).collect();
+    let covered = covered && stale.is_empty();
     let reasons = match record {
         None => vec![Reason::NothingCopied],
         Some(record) if is_copied_once(record) => vec![Reason::CopiedOnce],
         Some(_) if !was_consistent => vec![Reason::Incomplete, Reason::NoProcess],
+        Some(_) if !stale.is_empty() => vec![Reason::StaleTables(stale), Reason::NoProcess],
         Some(_) => vec![Reason::NoProcess],
     };
     View {

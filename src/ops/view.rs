@@ -1,7 +1,7 @@
 //! The status of a pipeline, as `status --json` and `/status.json` show it. Field names are stable, because scripts
 //! read them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
 use driftless_core::model::{Checkpoint, Position, Slice};
@@ -93,7 +93,7 @@ pub struct View {
     /// Whether the destination equals a state that the source had, with nothing missing.
     pub consistent: bool,
     /// Whether the destination was consistent at its last write. If so, it holds the state that the source had at
-    /// `frontier`, whatever happened to the source since.
+    /// `frontier`, whatever happened to the source since, except for tables that `reasons` names.
     pub was_consistent: bool,
     /// Age in seconds of the oldest change that the destination lacks; null if unknown.
     pub lag_seconds: Option<f64>,
@@ -284,7 +284,7 @@ pub(crate) fn unready(status: &Status, budget: std::time::Duration) -> Option<St
         Phase::Gap => "resyncing after a gap".to_owned(),
         Phase::CatchingUp | Phase::Following => {
             let lag = match status.lag {
-                _ if !status.stall.is_zero() || status.difference.is_some() => {
+                _ if !status.stall.is_zero() || status.difference.is_some() || status.is_any_table_stopped() => {
                     return Some(reasons(status).to_string());
                 }
                 _ if !status.is_consistent_as_last_seen() => {
@@ -319,7 +319,19 @@ pub(crate) fn reasons(status: &Status) -> Reasons {
         status.schema_problem.clone().map(Reason::Problem),
         waits.map(Reason::Waiting),
     ];
-    outage(status).into_iter().chain(others.into_iter().flatten()).collect()
+    outage(status).into_iter().chain(stale_tables(status)).chain(others.into_iter().flatten()).collect()
+}
+
+/// Returns one reason for the tables that are being resynced, and one for each error that stops some.
+pub(crate) fn stale_tables(status: &Status) -> impl Iterator<Item = Reason> {
+    let mut by_error = BTreeMap::<_, Vec<_>>::new();
+    for (name, table) in &status.stale_tables {
+        by_error.entry(table.error.clone()).or_default().push(name.clone());
+    }
+    by_error.into_iter().map(|(error, names)| match error {
+        Some(error) => Reason::StoppedTables(names, error),
+        None => Reason::StaleTables(names),
+    })
 }
 
 /// Whether the source is known to be silent. While the destination is away, no session asks the source.
@@ -353,7 +365,7 @@ fn backlog(status: &Status) -> Option<Reason> {
     let is_unconfirmed = status.lag.is_some_and(|lag| lag.is_zero());
     let is_current = status.consistent && !is_unconfirmed && status.lag.is_some_and(|lag| lag < CURRENT + status.delay);
     let is_paused = status.feed.is_some_and(|feed| feed.way == Way::Paused);
-    if status.phase != Phase::CatchingUp || has_reason || is_paused || is_current {
+    if status.phase != Phase::CatchingUp || has_reason || is_paused || is_current || !status.stale_tables.is_empty() {
         return None;
     }
     Some(match status.lag_changes {

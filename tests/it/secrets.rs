@@ -144,10 +144,7 @@ fn refused_rows_are_reported_without_their_values() {
     // First, a foreign row holds a unique value. Then two rows swap theirs.
     sink.run("insert into t values ('planted-foreign', 'planted-taken', null)");
     source.run("insert into t values ('planted-late', 'planted-taken', null)");
-    assert_eq!(program.ended(PATIENCE).code(), Some(1), "{}", site.log());
-    assert!(site.log().contains("constraint \"t_mail_key\""), "{}", site.log());
-    sink.run("delete from t where id = 'planted-foreign'");
-    let program = site.start("run", &[]);
+    site.wait("the table is resynced", PATIENCE, || site.log().contains("the table is resynced"));
     source.run(
         "begin; update t set mail = 'planted-between' where id = 'planted-1';
          update t set mail = 'planted-mail-1' where id = 'planted-2';
@@ -160,11 +157,11 @@ fn refused_rows_are_reported_without_their_values() {
     assert_eq!(site.run("verify", &[]).code, Some(4));
     site.done("verify", &["--repair"]);
 
-    // Each refusal stops the program with an error that names its cause.
+    // Each refusal stops the table with an error that names its cause.
     sink.run("alter table t add constraint short check (v <> 'planted-refused')");
     source.run("update t set v = 'planted-refused' where id = 'planted-3'");
-    assert_eq!(program.ended(PATIENCE).code(), Some(1), "{}", site.log());
-    assert!(site.log().contains("constraint \"short\""), "{}", site.log());
+    site.wait("the constraint is named", PATIENCE, || site.log().contains("constraint \"short\""));
+    assert!(program.stop(PATIENCE).success());
     sink.run(
         "alter table t drop constraint short;
          create function refuse() returns trigger language plpgsql as
@@ -172,11 +169,9 @@ fn refused_rows_are_reported_without_their_values() {
          create trigger refuse before insert or update on t for each row execute function refuse();
          alter table t enable always trigger refuse",
     );
-    let finished = site.run("run", &["--log-format", "json", "--json"]);
-    assert_eq!(finished.code, Some(1), "{}", finished.stderr);
-    assert!(finished.stderr.contains("P0001"), "{}", finished.stderr);
+    let program = site.start("run", &["--log-format", "json", "--json"]);
+    site.until("the trigger's error is named", PATIENCE, |status| status["reason"].to_string().contains("P0001"));
     sink.run("drop trigger refuse on t");
-    let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert_eq!(source.run(sum), sink.run(sum));
     assert!(program.stop(PATIENCE).success());

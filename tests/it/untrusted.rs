@@ -126,15 +126,23 @@ fn name_of_a_table_forges_no_line_and_controls_no_terminal() {
     assert!(program.stop(PATIENCE).success());
     sink.run(&format!("delete from {0}; alter table {0} add check (id < 2)", table("a")));
     source.run(&format!("insert into {} values (2); create table {} (no_key int)", table("a"), table("b")));
-    for verb in ["check -v", "verify", "run", "status"] {
-        let [text, json] =
-            [&[][..], &["--json", "--log-format", "json"]].map(|options| output(&site, verb, options, &[]));
-        assert!(verb == "status" || text.contains("FORGED"), "{verb}: {text}");
+    let forms = [&[][..], &["--json", "--log-format", "json"]];
+    let run = |options| {
+        let program = site.start("run", options);
+        site.until("the row is refused", PATIENCE, |status| status["reason"].to_string().contains("drop constraint"));
+        program
+    };
+    assert!(run(forms[1]).stop(PATIENCE).success());
+    let program = run(forms[0]);
+    for verb in ["check -v", "verify", "promote", "status"] {
+        let [text, json] = forms.map(|options| output(&site, verb, options, &[]));
+        assert!(text.contains("FORGED"), "{verb}: {text}");
         json.lines().for_each(|line| drop(serde_json::from_str::<serde_json::Value>(line).expect(line)));
         for line in [text, json, site.log()].concat().split('\n') {
             let controls = line.contains(|c: char| c.is_control() || "\u{202e}\u{2028}".contains(c));
             assert!(!controls && !line.trim_start().starts_with("FORGED"), "{verb}: {line:?}");
         }
     }
+    assert!(program.stop(PATIENCE).success());
     site.done("drop-slot", &[]);
 }

@@ -92,13 +92,14 @@ struct Inner {
     fault: Fault,
     what: String,
     code: Option<String>,
+    tables: Vec<String>,
     cause: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
 
 impl Error {
     /// Creates an error that asks for the reaction `fault`. `what` is one lowercase sentence without a full stop.
     pub fn new(fault: Fault, what: impl Into<String>) -> Self {
-        Self(Box::new(Inner { fault, what: what.into(), code: None, cause: None }))
+        Self(Box::new(Inner { fault, what: what.into(), code: None, tables: Vec::new(), cause: None }))
     }
 
     /// Creates an error with [`Fault::Transient`].
@@ -168,6 +169,22 @@ impl Error {
     pub fn with_code(mut self, code: impl Into<String>) -> Self {
         self.0.code = Some(code.into());
         self
+    }
+
+    /// Says that only these tables are at fault, each by its [`crate::model::Table::name`]. A pipeline may then go on
+    /// with the others.
+    #[must_use]
+    pub fn in_tables(mut self, tables: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.0.tables.extend(tables.into_iter().map(Into::into));
+        self
+    }
+
+    /// Returns the tables that are at fault; empty if the error may concern all.
+    pub fn tables(&self) -> &[String] {
+        match self.0.fault {
+            Fault::PositionLost | Fault::Rejected | Fault::Corrupt | Fault::Config | Fault::Refused => &self.0.tables,
+            _ => &[],
+        }
     }
 
     /// Turns [`Fault::Config`] into [`Fault::Refused`]. Use it if an operator can fix the cause at the server, without

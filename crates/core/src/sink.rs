@@ -64,6 +64,12 @@ pub trait Sink: Send + Sync {
         Box::pin(async { Ok(()) })
     }
 
+    /// Like [`Sink::prepare`], for some tables of a running pipeline that are resynced next. So a new column needs no
+    /// values. Fails, with the remedy, unless all of them then take the source's rows.
+    fn refit<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, ()> {
+        self.prepare(tables, false)
+    }
+
     /// Looks for problems that would later make [`Sink::claim`], [`Sink::prepare`] or a write fail. Called before the
     /// copy begins. Runs the same checks as `claim` and `prepare`, and changes nothing.
     fn preflight<'a>(&'a self, _claim: &'a Claim, _tables: &'a [Arc<Table>], _load: bool) -> Fut<'a, Vec<Finding>> {

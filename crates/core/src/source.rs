@@ -58,7 +58,8 @@ pub trait Source: Send + Sync {
     /// [`crate::error::Fault::PositionLost`].
     ///
     /// `from` has a position for every partition that was pinned. The source ignores the engine's own partitions, whose
-    /// names begin with `!`.
+    /// names begin with `!`, with one exception: a stream that blames [single tables](crate::error::Error::in_tables)
+    /// must leave out [`Checkpoint::stale_tables`], and never fail because of them.
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>>;
 
     /// Returns a problem of the source that an operator must solve, in one sentence, or `None` if there is no problem.
@@ -66,6 +67,11 @@ pub trait Source: Send + Sync {
     /// not ask a server.
     fn problem(&self) -> Option<String> {
         None
+    }
+
+    /// Returns the names of the tables that the stream leaves out because of [`Source::problem`]. Must not ask a server.
+    fn unfollowed(&self) -> Vec<String> {
+        Vec::new()
     }
 
     /// Returns whether the history that the source keeps for this stream has reached half of its size limit. Called

@@ -100,6 +100,10 @@ impl Source for Transformed<Arc<dyn Source>> {
         self.inner.keep(from)
     }
 
+    fn unfollowed(&self) -> Vec<String> {
+        self.inner.unfollowed()
+    }
+
     fn problem(&self) -> Option<String> {
         self.inner.problem()
     }

@@ -323,6 +323,7 @@ impl<'a> ClaimedLanes<'a> {
             (status.problem, status.feed) = (pipeline.source.problem(), feed);
             status.lag_changes = routed.covers(&status.head).then_some(open);
             status.frontier = checkpoint;
+            let lag = status.stale_tables.values().map(|table| now.saturating_sub(table.since)).fold(lag, Ord::max);
             status.lag = (!status.head.is_empty()).then_some(lag + status.delay);
             status.clone()
         });

@@ -45,6 +45,8 @@ pub struct Settings {
     pub mode: Mode,
     /// When the brake trips; `None` turns it off. It needs [`Pipeline::control`].
     pub brake: Option<Threshold>,
+    /// Whether a table in trouble is resynced or stopped alone. That resync passes no journal and no brake.
+    pub isolates_tables: bool,
     /// What the operator allows.
     pub permissions: Permissions,
     /// The periods, and the limits for an answer.

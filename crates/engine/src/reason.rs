@@ -15,6 +15,10 @@ pub enum Reason {
     Comparing,
     /// A resync is running.
     Resyncing,
+    /// These tables lack changes until their resync; the others do not.
+    StaleTables(Vec<String>),
+    /// These tables get no changes until an operator has dealt with this error; the others do.
+    StoppedTables(Vec<String>, String),
     /// The brake holds the changes.
     Held(Box<Hold>),
     /// Changes are lost; holds the cause.

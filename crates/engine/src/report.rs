@@ -175,6 +175,18 @@ pub(crate) fn gap_opened(pipeline: &str, reason: &str) {
     );
 }
 
+pub(crate) fn tables_stale(pipeline: &str, tables: &str, reason: &str) {
+    tracing::info!(pipeline, tables, reason, "resyncing some tables; the others continue");
+}
+
+pub(crate) fn table_stopped(pipeline: &str, table: &str, error: &Error) {
+    tracing::error!(pipeline, table, %error, "one table is stopped until this is corrected; the others continue");
+}
+
+pub(crate) fn table_resynced(pipeline: &str, table: &str) {
+    tracing::info!(pipeline, table, "the table is resynced");
+}
+
 /// Reports that the brake holds the changes of a pipeline.
 pub(crate) fn held(pipeline: &str, hold: &Hold) {
     tracing::error!(pipeline, "{hold}");

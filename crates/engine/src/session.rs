@@ -19,8 +19,10 @@ use tokio::sync::mpsc;
 use crate::admit::Fact;
 use crate::claimed_lanes::{ClaimedLanes, PREPARE, SETTLE, TABLES};
 use crate::phase::copy_once::{self, Copied};
+use crate::phase::follow::Ended;
 use crate::phase::gap::Gap;
-use crate::phase::{covered_tables, follow, hold, snapshot};
+use crate::phase::stale_tables::Refitted;
+use crate::phase::{covered_tables, follow, hold, snapshot, stale_tables};
 use crate::pipeline::{Pipeline, RepairRequest};
 use crate::plan::{self, Plan};
 use crate::reason::Reason;
@@ -89,20 +91,20 @@ pub(crate) async fn run(
         // Also after a request to stop: the next process would not count the deletions that the replica already has.
         result = hold::edit(pipeline, |_| tripped.clone()).await.map(|_| *tripped = None);
     }
-    if let Err(error) = &result {
+    result.map_err(|error| {
         claimed.dispatcher.advance();
         let frontier = claimed.dispatcher.frontier().checkpoint();
         let at = frontier.tail();
-        *gap = match (error.fault(), gap_here) {
-            (Fault::PositionLost, _) => Some(Gap { at, why: error.to_string(), reported: false }),
-            // This session has made no new pin, so the gap that it began with remains.
-            (_, Some(gap)) if plan::generation(std::slice::from_ref(frontier)) == plan::generation(&lanes) => {
-                Some(Gap { at, reported: true, ..gap })
-            }
-            _ => None,
+        // If this session has made no new pin, the gap that it began with remains.
+        let remaining =
+            gap_here.filter(|_| plan::generation(std::slice::from_ref(frontier)) == plan::generation(&lanes));
+        let error = if remaining.is_none() { stale_tables::isolate(&claimed, error) } else { error };
+        *gap = match error.fault() {
+            Fault::PositionLost => Some(Gap { at, why: error.to_string(), reported: false }),
+            _ => remaining.map(|gap| Gap { at, reported: true, ..gap }),
         };
-    }
-    result
+        error
+    })
 }
 
 /// Pauses after `error` if the source is away, so that the phases can run again under the same claim: an outage of a
@@ -155,6 +157,7 @@ async fn run_phases(
     if let Plan::Begin { resync: resync @ false, .. } = &mut plan {
         *resync = preflight::is_seeded(pipeline).await?;
     }
+    stale_tables::resume(claimed, &plan)?;
     let first = matches!(plan, Plan::Begin { resync: false, .. } | Plan::Load { .. });
     let was_consistent = plan == Plan::Follow && plan::was_consistent(lanes);
     claimed.signals.read_ahead.set_consistent(was_consistent);
@@ -171,7 +174,7 @@ async fn run_phases(
         // Continue without the source: a journal may hold more changes. The sink already has the tables, with all their
         // keys.
         Err(error) if error.fault().is_recoverable() && was_consistent => Vec::new(),
-        tables => tables?,
+        tables => stale_tables::without(pipeline, tables?),
     };
     if was_consistent && !claimed.foreign {
         let lost =
@@ -197,9 +200,28 @@ async fn run_phases(
         snapshot::run(claimed, generation).await?;
     }
     waiting(SETTLE, pipeline.sink.settle(pipeline.converter.sink_tables(&tables))).await?;
-    let from = claimed.dispatcher.frontier().checkpoint().tail();
-    let opened = waiting("the source to open its stream", pipeline.source.tail(&from, &claimed.pool)).await?;
-    follow::run(claimed, tail.insert(opened).as_mut(), plan, &tables, repairs, made_progress).await
+    let mut refitted = None;
+    loop {
+        *tail = None;
+        let opened = tail.insert(open_tail(claimed, refitted.as_ref()).await?).as_mut();
+        match follow::run(claimed, opened, plan, &tables, refitted.as_ref(), repairs, made_progress).await? {
+            Ended::Held(hold) => return Ok(hold),
+            Ended::Refitted(next) => (plan, refitted) = (Plan::Follow, Some(next)),
+        }
+    }
+}
+
+/// Opens the source's stream at the frontier, without the stale tables that are not `refitted`.
+async fn open_tail(claimed: &mut ClaimedLanes<'_>, refitted: Option<&Refitted>) -> Result<Box<dyn Tail>> {
+    let (mut from, stale) =
+        (claimed.dispatcher.frontier().checkpoint().tail(), stale_tables::left_out(claimed.pipeline, refitted));
+    stale.iter().for_each(|(entry, at)| from.advance(entry, at));
+    let opened = waiting("the source to open its stream", claimed.pipeline.source.tail(&from, &claimed.pool)).await?;
+    if stale.iter().any(|(entry, _)| !claimed.dispatcher.routed().names(entry)) {
+        Box::pin(stale_tables::refuse_wiped(claimed.pipeline)).await?;
+        claimed.dispatcher.edit_checkpoint(&[], &stale)?;
+    }
+    Ok(opened)
 }
 
 /// Checks the source before a resync. A repair that `is_requested` is meant to remove items, and is never held.

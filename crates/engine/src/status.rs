@@ -1,6 +1,6 @@
 //! The status that a running pipeline publishes.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -63,8 +63,10 @@ pub struct Status {
     pub name: String,
     /// What the pipeline is doing.
     pub phase: Phase,
-    /// Whether the sink equals a state that the source had, with nothing missing.
+    /// Whether the sink equals a state that the source had, with nothing missing, except for `stale_tables`.
     pub consistent: bool,
+    /// The tables that lack changes which the others have, by name. They count for `lag`, but not for `complete`.
+    pub stale_tables: BTreeMap<String, StaleTable>,
     /// Whether the sink has been consistent at least once since the start.
     pub is_settled: bool,
     /// The replication lag: the age of the oldest source head that the lanes have not reached. Zero if the lanes have
@@ -132,6 +134,17 @@ pub struct Status {
     pub backup: Option<BackupStatus>,
 }
 
+/// A table that is resynced or stopped alone.
+#[derive(Clone, Debug)]
+pub struct StaleTable {
+    /// When this process learned of it, on the pipeline's clock.
+    pub since: Duration,
+    /// Why its last resync has failed, if one has. The table then counts as stopped.
+    pub error: Option<String>,
+    /// Whether its resync is running or comes next. If not, it waits for the next retry.
+    pub is_due: bool,
+}
+
 /// What is known of a replica of objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ObjectStatus {
@@ -160,10 +173,25 @@ impl Status {
     /// Returns whether the sink certainly equals a state that the source had, with nothing missing. While the source
     /// does not answer, the sink may lack changes that were never received.
     pub fn is_known_consistent(&self) -> bool {
-        self.is_consistent_as_last_seen() && self.silence.is_zero()
+        self.is_consistent_as_last_seen() && self.silence.is_zero() && self.stale_tables.is_empty()
     }
 
-    /// Returns the same for the time at which the source last answered.
+    /// Returns whether a table is being resynced alone, or is about to be.
+    pub fn is_any_table_due(&self) -> bool {
+        self.stale_tables.values().any(|table| table.is_due)
+    }
+
+    /// Returns `complete`, if it is certain and holds for all tables.
+    pub fn complete_in_all(&self) -> Option<Micros> {
+        self.complete.filter(|_| !self.is_unconfirmed() && self.stale_tables.is_empty())
+    }
+
+    /// Returns whether a table needs an operator.
+    pub fn is_any_table_stopped(&self) -> bool {
+        self.stale_tables.values().any(|table| table.error.is_some())
+    }
+
+    /// Returns the same for the time at which the source last answered, and without `stale_tables`.
     pub fn is_consistent_as_last_seen(&self) -> bool {
         self.consistent && self.difference.is_none() && (self.is_compared || !self.is_unconfirmed())
     }
@@ -190,7 +218,8 @@ impl Status {
         // Passes over a busy source always have another one ahead.
         let usual = self.feed.filter(|feed| feed.way == Way::Compare).map_or(Duration::ZERO, Feed::delay);
         let has_all = self.lag.is_some_and(|lag| lag <= usual) || (!self.silence.is_zero() && self.drained);
-        self.phase = if settled && has_all { Phase::Following } else { Phase::CatchingUp };
+        self.phase =
+            if settled && has_all && self.stale_tables.is_empty() { Phase::Following } else { Phase::CatchingUp };
     }
 }
 

@@ -200,7 +200,7 @@ fn create_table(shape: &Shape) -> String {
     format!("create {unlogged}table if not exists {} ({}){options}", shape.table_name(), columns.join(", "))
 }
 
-fn column_definition(shape: &Shape, column: &Column) -> String {
+pub(crate) fn column_definition(shape: &Shape, column: &Column) -> String {
     let mut sql = format!("{} {}{}", quote(&column.name), column.type_name, collate(column.collation.as_deref()));
     match (shape.generated_column(&column.name), &column.default, column.identity) {
         (Some(generated), Some(expression), _) => {

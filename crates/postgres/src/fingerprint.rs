@@ -7,15 +7,15 @@
 //!   swapped names, a renamed enum label, a partition that was attached, detached, dropped or truncated.
 //!
 //! So driftless compares a table's current fingerprint with its fingerprint at the last copy. If row changes may be
-//! missing, that is a gap: driftless then compares all tables of the destination with the source.
+//! missing, that is a gap of this table, which a resync closes.
 //!
 //! Invariants:
-//! - A change that driftless applies to the destination is not a gap: a column added without a table rewrite, a new
+//! - A change that driftless applies to the destination is not a gap: one column added without a table rewrite, a new
 //!   enum label, `TRUNCATE`.
 //! - A change that leaves all values as they are is not a gap: `VACUUM FULL`, `CLUSTER`, `pg_repack`, a new default.
 //!   But a rewrite of a partition is one, because it looks like a `TRUNCATE` of that partition alone.
-//! - Dropping a column, renaming it or changing its type is not a gap. Such a change stops the stream until an operator
-//!   repeats it at the destination.
+//! - Another name or key is a gap, and so is a column that was dropped, renamed or given another type. An operator who
+//!   repeats such a change at the destination may get other values.
 //! - If in doubt, a change counts as a gap.
 //! - Only parts that both fingerprints have are compared.
 //!
@@ -25,6 +25,7 @@
 //! | part | holds |
 //! |---|---|
 //! | `p` | how the table is published |
+//! | `n` | the table's name, and the `attnum` of each column of its key, separated by dots |
 //! | `c` | columns by `attnum`, separated by commas: name and type, `+` if the catalog holds its value for older rows |
 //! | `h` | object id of the table or its first partition, number of its file, object id of its TOAST table |
 //! | `l` | [`Shape::partitions`], each followed by a comma, or `,` for none |
@@ -58,8 +59,11 @@ pub(crate) fn of(shape: &Shape) -> String {
     let enums = enums.collect::<Vec<_>>().join(",");
     let heap = shape.heap.map(|number| number.to_string()).join(".");
     let partitions = shape.partitions.join(",") + ",";
+    let key = shape.key.iter().map(|&index| shape.columns[index].number.to_string());
+    let identity = [hash(&shape.full_name())].into_iter().chain(key).collect::<Vec<_>>().join(".");
     let parts = [
         ("p", &shape.published),
+        ("n", &identity),
         ("c", &columns.join(",")),
         ("h", &heap),
         ("l", &partitions),
@@ -87,11 +91,14 @@ pub(crate) fn is_gapless(before: &str, now: &str) -> bool {
         _ => false,
     };
     let rewrite = match (part(before, "h"), part(now, "h")) {
-        (Some(before), Some(now)) if !differs("c", has_changed_type) => Rewrite::between(before, now),
+        (Some(before), Some(now)) => Rewrite::between(before, now),
         _ => Rewrite::None,
     };
     let is_gap = differs("p", |before, now| before != now)
-        || differs("c", has_moved_column)
+        || differs("n", |before, now| before != now)
+        || differs("c", has_lost_column)
+        // Two new columns may have had the same name, one after the other, and the stream has only names.
+        || differs("c", |before, now| columns(now).len() > columns(before).len() + 1)
         || differs("l", has_regrouped_rows)
         || differs("e", has_renamed_label)
         || rewrite == Rewrite::Alter && differs("a", is_newer)
@@ -150,17 +157,14 @@ fn columns(part: &str) -> Vec<(&str, &str, bool)> {
     part.split(',').map(column).collect()
 }
 
-/// Whether a column has another number (`attnum`) in `now` than in `before`. Columns are matched by name. A dropped
-/// column does not count, because dropping a column stops the stream.
-fn has_moved_column(before: &str, now: &str) -> bool {
+/// Whether a column no longer has its number (`attnum`), name and type.
+fn has_lost_column(before: &str, now: &str) -> bool {
     let now = columns(now);
-    let is_at = |attnum: usize, name: &str| now.get(attnum).is_some_and(|(other, ..)| *other == name);
-    let is_there = |name: &str| !name.is_empty() && (0..now.len()).any(|attnum| is_at(attnum, name));
-    columns(before).iter().enumerate().any(|(attnum, (name, ..))| is_there(name) && !is_at(attnum, name))
-}
-
-fn has_changed_type(before: &str, now: &str) -> bool {
-    columns(before).iter().zip(columns(now)).any(|((name, kind, _), now)| *name == now.0 && *kind != now.1)
+    let is_kept = |attnum: usize, name, kind| now.get(attnum).is_some_and(|one| (one.0, one.1) == (name, kind));
+    columns(before)
+        .into_iter()
+        .enumerate()
+        .any(|(attnum, (name, kind, _))| !name.is_empty() && !is_kept(attnum, name, kind))
 }
 
 /// Whether a table rewrite may have written a column's values into existing rows. True if a column lacks the `+` flag
@@ -230,10 +234,13 @@ mod tests {
             ),
             ("names swapped", plain(), table(&[("b", 1, 9), ("a", 2, 9)]), true),
             ("a column dropped and added again", plain(), table(&[("a", 1, 7), ("b", 3, 9)]), true),
-            ("a column renamed", plain(), table(&[("a", 1, 7), ("c", 2, 9)]), false),
-            ("a column dropped", plain(), table(&[("b", 2, 7)]), false),
+            ("a column renamed", plain(), table(&[("a", 1, 7), ("c", 2, 9)]), true),
+            ("a column dropped", plain(), table(&[("b", 2, 7)]), true),
+            ("another name", plain(), Shape { name: "u".into(), ..plain() }, true),
+            ("another key", plain(), Shape { key: vec![1], ..plain() }, true),
             ("a column added", plain(), wider("c"), false),
-            ("another type", plain(), retyped, false),
+            ("a new column replaced", plain(), table(&[("a", 1, 7), ("b", 2, 7), ("c", 4, 9)]), true),
+            ("another type", plain(), retyped, true),
             ("another default", plain(), table(&[("a", 1, 7), ("b", 2, 9)]), false),
             ("vacuum full", plain(), with_heap(plain(), [10, 13, 12]), false),
             ("pg_repack", plain(), with_heap(plain(), [10, 13, 14]), false),

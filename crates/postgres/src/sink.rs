@@ -14,8 +14,8 @@ pub(crate) mod indexes;
 pub(crate) mod keepalive;
 pub mod ledger;
 mod names;
-
 pub mod preflight;
+mod survey;
 pub mod teleport;
 
 use std::sync::Arc;
@@ -27,6 +27,7 @@ use driftless_core::sink::{Limits, Sink, Writer};
 use driftless_core::source::Fut;
 use driftless_core::store::Store;
 
+use self::survey::Next;
 use crate::Options;
 use crate::writer::destination::Destination;
 use crate::writer::session::refuse_standby;
@@ -101,7 +102,11 @@ impl Sink for PgSink {
     }
 
     fn prepare<'a>(&'a self, tables: &'a [Arc<Table>], load: bool) -> Fut<'a, ()> {
-        self.watched("the destination to create its tables", build::prepare(&self.destination, tables, load))
+        self.watched("the destination to create its tables", build::prepare(&self.destination, tables, Next::of(load)))
+    }
+
+    fn refit<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, ()> {
+        self.watched("the destination to alter its tables", build::prepare(&self.destination, tables, Next::Resync))
     }
 
     fn preflight<'a>(&'a self, claim: &'a Claim, tables: &'a [Arc<Table>], load: bool) -> Fut<'a, Vec<Finding>> {

@@ -21,9 +21,10 @@ use crate::ops::control::{self, Request};
 use crate::ops::local::Local;
 use crate::ops::owner::{self, Ownership};
 use crate::ops::promote::{Receipt, promotion};
+use crate::ops::reasons::Reasons;
 use crate::ops::route::Route;
 use crate::ops::run::Pipelines;
-use crate::ops::{schema, shared, status, verify};
+use crate::ops::{schema, shared, status, verify, view};
 
 /// LIMIT: how long to wait for more changes from the journal. If a resync ran after the journal's last change, the
 /// journal has nothing to send, and the copy may never reach the journal's last position.
@@ -92,7 +93,7 @@ pub(super) enum Goal {
 impl Goal {
     fn is_reached(&self, status: &Status) -> bool {
         match self {
-            Self::Head(at) => status.consistent && status.complete >= Some(*at),
+            Self::Head(at) => status.consistent && status.complete >= Some(*at) && status.stale_tables.is_empty(),
             Self::Journal(end) | Self::Topic(end) => status.frontier.covers_open_partitions(end),
         }
     }
@@ -302,12 +303,17 @@ pub(super) async fn compare(config: &Config, pipeline: &Pipeline) -> Result<Opti
         )));
     }
     let verified = Box::pin(verify::verify(config, pipeline, false, 0)).await?;
+    let items = verified.missing + verified.extra + verified.different + verified.unsettled;
+    if !verified.equal && items == 0 {
+        return Err(Error::config(format!(
+            "{name}: the replica may lack a part of the source; `driftless verify` says which"
+        )));
+    }
     if !verified.equal {
         return Err(Error::config(format!(
-            "{name}: the replica differs from the source (items: {}); `driftless verify` shows how. If the replica is \
+            "{name}: the replica differs from the source (items: {items}); `driftless verify` shows how. If the replica is \
              right, add `--source-lost`. Only if the source is right, overwrite the replica with `driftless verify \
-             --repair`",
-            verified.missing + verified.extra + verified.different + verified.unsettled
+             --repair`"
         )));
     }
     Ok((verified.left_out > 0)
@@ -334,6 +340,9 @@ pub(super) async fn wait_for_goal(route: &Route, shared: &StatusHandle, goal: &G
         if goal.is_reached(&status) {
             return Ok(());
         }
+        if status.is_any_table_stopped() {
+            return Err(Error::config(view::stale_tables(&status).collect::<Reasons>().to_string()));
+        }
         if status.phase == Phase::Passive && status.reason != Some(Reason::AssignedElsewhere) {
             // A supervisor has started the stopped process again.
             drop(control::ask(local, Request::Stop, limits.answer).await);
@@ -350,7 +359,7 @@ pub(super) async fn wait_for_goal(route: &Route, shared: &StatusHandle, goal: &G
         }
         tokio::time::sleep(POLL).await;
     }
-    let why = crate::ops::view::reasons(&shared.get()).to_string();
+    let why = view::reasons(&shared.get()).to_string();
     let why = if why.is_empty() { "the source may have stopped answering" } else { &why };
     let seconds = since.elapsed().as_secs();
     Err(Error::transient(format!("cannot copy the last changes: nothing has arrived for {seconds} s: {why}")))

@@ -255,8 +255,22 @@ impl Observed {
         format!("the replica is not complete: {why}{}", if is_resync { remedy } else { "" })
     }
 
+    /// Adds to `receipt` the stale tables that the promotion cannot resync.
+    fn judge_tables(&self, is_lost: bool, receipt: &mut Receipt) {
+        let frontier = self.seen.record.as_ref().map(PipelineRecord::frontier).unwrap_or_default();
+        let stale = frontier.stale_tables().collect::<Vec<_>>().join(", ");
+        let stopped = self.view.reasons.iter().filter(|why| matches!(why, Reason::StoppedTables(..)));
+        let stopped: Reasons = stopped.cloned().collect();
+        if is_lost && !stale.is_empty() {
+            receipt.replica_errors.push(format!("these tables lack changes that the others have: {stale}"));
+        } else if !is_lost && !stopped.is_empty() {
+            receipt.refusals.push(stopped.to_string());
+        }
+    }
+
     /// Adds to `receipt` whether the pipeline has completed the replica. `is_lost` says that its source is not used.
     async fn judge(&self, config: &Config, is_lost: bool, receipt: &mut Receipt) -> Result<()> {
+        self.judge_tables(is_lost, receipt);
         let (Self { route, view, seen }, mut refusals) = (self, Vec::new());
         if view.state == State::Unresponsive {
             receipt.warn(format!(

@@ -8,6 +8,8 @@ use driftless_testkit::program::Site;
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 
+use super::alone::until_stopped;
+
 /// An empty destination, a source with a table `t` of one row, and a site that replicates between them.
 fn route(name: &str) -> (PgDb, PgDb, Site) {
     route_from(pg::primary(), name)
@@ -109,11 +111,10 @@ fn table_rewrites_that_the_stream_omits_are_resynced() {
     assert!(program.stop(PATIENCE).success());
 
     source.run("alter type mood rename value 'low' to 'sad'");
-    assert_eq!(site.start("run", &[]).ended(PATIENCE).code(), Some(2), "{}", site.log());
-    let statement = "alter type \"public\".\"mood\" rename value 'low' to 'sad'";
-    assert!(site.log().replace('\\', "").contains(statement), "{}", site.log());
-    sink.run(statement);
     let program = site.start("run", &[]);
+    let statement = "alter type \"public\".\"mood\" rename value 'low' to 'sad'";
+    until_stopped(&site, statement);
+    sink.run(statement);
     until_alike(&source, &sink, &site, &["select * from moods"]);
     assert!(program.stop(PATIENCE).success());
 }
@@ -192,7 +193,7 @@ fn a_schema_change_waiting_for_a_reader_does_not_block_other_readers() {
 
 #[test]
 #[ignore = "make test-long"]
-fn a_renamed_column_stops_the_stream_until_an_operator_renames_it() {
+fn a_renamed_column_stops_its_table_until_an_operator_renames_it() {
     // The commit of a session with `synchronous_commit = on` waits until it is cancelled.
     let settings = ["synchronous_standby_names=absent", "synchronous_commit=local"];
     let (source, sink, site) = route_from(pg::own("altered-renamed", &settings), "altered_renamed");
@@ -207,8 +208,9 @@ fn a_renamed_column_stops_the_stream_until_an_operator_renames_it() {
     source.run("insert into t values (2, 'b')");
     source.run("insert into t values (3, 'c')");
     site.until("driftless has read both rows", PATIENCE, |status| status["lag_changes"] == 2);
-    // The server sends this transaction, but the catalog shows the old name until its commit has ended.
-    let rename = "begin; alter table t rename v to u; insert into t values (4, 'd'); commit";
+    // The server sends this transaction, but the catalog lacks the new column until its commit has ended.
+    let rename = "begin; alter table t add w int; insert into t values (4, 'd');
+        alter table t rename v to u; insert into t values (5, 'e'); commit";
     let mut renames = source.psql().args(["-c", "set synchronous_commit = on", "-c", rename]).spawn().unwrap();
     // An idle session shows its last statement. That is the look at the locks only while driftless waits.
     let looks = "select count(*) from pg_stat_activity where wait_event = 'SyncRep' \
@@ -219,26 +221,9 @@ fn a_renamed_column_stops_the_stream_until_an_operator_renames_it() {
     writeln!(input, "commit;").unwrap();
     drop(input);
     assert!(holder.wait().unwrap().success());
-    assert_eq!(program.ended(PATIENCE).code(), Some(2), "{}", site.log());
+    until_stopped(&site, r#"rename "v" to "u""#);
     assert_eq!(sink.run("select id, v from t order by id"), "1|a\n2|b\n3|c", "{}", site.log());
-    let reason = site.status()["reason"].to_string();
-    // Either side may notice it first: the stream, or a writer that connected again and compared both tables.
-    assert!(reason.contains("the last process ended with: ") && reason.contains("renamed"), "{reason}");
-
     sink.run("alter table t rename v to u");
-    let program = site.start("run", &[]);
-    site.until_caught_up(PATIENCE);
-    assert_alike(&source, &sink);
-    assert!(program.stop(PATIENCE).success());
-
-    // The next start compares both tables before it has received older rows: the source's catalog is
-    // ahead of the stream.
-    source.run("insert into t values (5, 'e')");
-    source.run("alter table t rename u to w; insert into t values (6, 'f')");
-    assert_eq!(site.start("run", &[]).ended(PATIENCE).code(), Some(2), "{}", site.log());
-    assert_eq!(sink.run("select id, u from t where id > 3 order by id"), "4|d\n5|e");
-    sink.run("alter table t rename u to w");
-    let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert_alike(&source, &sink);
     assert!(program.stop(PATIENCE).success());
@@ -271,11 +256,9 @@ fn new_labels_and_types_are_created_but_renamed_labels_need_an_operator() {
     assert_eq!(sink.run(collation), "\"POSIX\"");
     source.run("alter type mood rename value 'low' to 'lowest'");
     source.run("insert into m values (3, 'lowest')");
-    assert_eq!(program.ended(PATIENCE).code(), Some(2), "{}", site.log());
-    let (log, statement) = (site.log(), "alter type \"public\".\"mood\" rename value 'low' to 'lowest'");
-    assert!(log.contains("public.m") && log.replace('\\', "").contains(statement), "{log}");
+    let statement = "alter type \"public\".\"mood\" rename value 'low' to 'lowest'";
+    until_stopped(&site, statement);
     sink.run(statement);
-    let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert_eq!(sink.run(rows), source.run(rows));
     assert!(program.stop(PATIENCE).success());

@@ -1,5 +1,6 @@
 //! The program with PostgreSQL.
 
+mod alone;
 mod altered;
 mod check;
 mod connecting;

@@ -78,7 +78,10 @@ fn the_application_can_write_at_once_after_a_cutover() {
 #[ignore = "make test-long"]
 fn additions_are_followed_and_other_migrations_come_with_their_statements() {
     let route @ (source, sink, site) = &shop("migrated");
-    source.run("drop trigger always on customer");
+    source.run(
+        "drop trigger always on customer; create domain small as int check (value < 9);
+         create table odd (id serial primary key, s small, g int generated always as (id + 1) stored)",
+    );
     let _program = site.start("run", &[]);
     for addition in [
         "create index by_visits on customer (visits); alter table customer add note text; alter type mood add value 'high'",
@@ -87,6 +90,7 @@ fn additions_are_followed_and_other_migrations_come_with_their_statements() {
         "create table sale_rest partition of sale default",
         "create table sale_3 partition of sale for values from (20) to (30); insert into sale (day) values (20), (99)",
         "create table review (id serial primary key, customer int references customer); grant update on customer to migrated_app",
+        "insert into review default values; alter table review rename to verdict",
     ] {
         site.until_caught_up(PATIENCE);
         source.run(addition);
@@ -95,7 +99,9 @@ fn additions_are_followed_and_other_migrations_come_with_their_statements() {
     }
     source.run(
         "drop index by_visits; alter table customer alter visits drop not null, alter note set default 'x', add check (id > 0);
-         revoke insert on customer from migrated_app; alter table review owner to migrated_owner;
+         alter sequence review_id_seq as bigint; alter domain small drop constraint small_check;
+         alter table odd drop g, add g int generated always as (id + 2) stored;
+         revoke insert on customer from migrated_app; alter table verdict owner to migrated_owner;
          create or replace function util.positive(numeric) returns bool language sql immutable as 'select $1 >= 0'",
     );
     site.until("the status names the difference", PATIENCE, |status| {

@@ -102,7 +102,7 @@ fn other_tables_continue_when_one_is_dropped() {
     source.run("delete from unseen; drop table unseen; insert into t values (3)");
     let _program = site.start("run", &[]);
     until_alike(route, "select count(*) from t");
-    assert_eq!(site.status()["gaps"], 0);
+    assert!(site.status()["gaps"] == 0 && !site.log().contains("resyncing"), "{}", site.log());
 }
 
 #[test]
@@ -140,7 +140,7 @@ fn enums_are_known_by_their_ids() {
     );
     let _program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    assert_eq!(site.status()["gaps"], 0);
+    assert!(site.status()["gaps"] == 0 && !site.log().contains("resyncing"), "{}", site.log());
 }
 
 #[test]

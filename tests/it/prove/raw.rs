@@ -238,7 +238,7 @@ fn table_made_later_is_copied_within_a_minute() {
     // A table that cannot be published stops no other table, and is reported until an operator fixes it.
     source.run("create table public.keyless (v text); insert into keyless values ('planted-keyless')");
     site.until("the status names the keyless table", PATIENCE, |status| {
-        status["state"] == "following" && status["reason"].as_str().is_some_and(|why| why.contains("keyless"))
+        status["reason"].as_str().is_some_and(|why| why.contains("stopped public.keyless"))
     });
     source.run("insert into added values (-1, 'planted-beside')");
     site.until("changes of the other tables arrive", PATIENCE, |_| {
@@ -286,7 +286,9 @@ fn new_tables_that_need_an_operator_block_only_a_first_start() {
     let has = |sql: &str| sink.server.try_psql(&sink.name, sql).unwrap_or_default();
     let told = |status: &serde_json::Value| {
         let why = status["reason"].as_str().unwrap_or_default();
-        status["consistent"] == true && why.contains("public.keyless") && why.contains("public.silent")
+        status["consistent"] == false
+            && why.contains("stopped public.keyless, public.silent")
+            && !why.contains("resync of")
     };
     for _ in 0..2 {
         let program = running.start("run", &[]);
@@ -334,7 +336,7 @@ fn new_tables_that_need_an_operator_block_only_a_first_start() {
     source.run("alter table later drop constraint later_pkey");
     let program = running.start("run", &[]);
     running.until("the stream follows, and the status names the table", PATIENCE, |status| {
-        status["consistent"] == true && status["reason"].as_str().is_some_and(|why| why.contains("public.later"))
+        status["reason"].as_str().is_some_and(|why| why.contains("stopped public.later"))
     });
     source.run("update later set id = 8");
     assert!(program.stop(PATIENCE).success());
@@ -359,7 +361,7 @@ fn a_table_published_while_no_replicator_ran_is_copied_whole() {
     let held = "select string_agg(id::text, ',' order by id) from late";
     let program = site.start("run", &[]);
     let status = site.until_caught_up(PATIENCE);
-    assert_eq!((sink.run(held).as_str(), status["gaps"].as_u64()), ("1,2,3", Some(1)), "{}", site.log());
+    assert_eq!((sink.run(held).as_str(), status["gaps"].as_u64()), ("1,2,3", Some(0)), "{}", site.log());
     assert!(program.stop(PATIENCE).success());
     // A new table of the same name is not the one that was copied.
     source.run("drop table late; create table late (id int primary key); insert into late values (7)");
@@ -371,6 +373,7 @@ fn a_table_published_while_no_replicator_ran_is_copied_whole() {
     // The program remembers the tables, and copies nothing again.
     let program = site.start("run", &[]);
     assert_eq!(site.until_caught_up(PATIENCE)["gaps"], 0, "{}", site.log());
+    assert_eq!(site.log().matches("the table is resynced").count(), 2, "{}", site.log());
     assert!(program.stop(PATIENCE).success());
 }
 

@@ -82,6 +82,11 @@ impl Checkpoint {
         self.0.iter().filter_map(|(partition, position)| Some((CheckpointEntry::of(partition)?, position)))
     }
 
+    /// Returns the names in all entries of the kind [`CheckpointEntry::Stale`].
+    pub fn stale_tables(&self) -> impl Iterator<Item = &str> {
+        self.entries().filter_map(|(entry, _)| if let CheckpointEntry::Stale(name) = entry { Some(name) } else { None })
+    }
+
     /// Returns all partitions with their positions, in the order of their names.
     pub fn iter(&self) -> impl Iterator<Item = (&PartitionId, &Position)> {
         self.0.iter()

@@ -14,6 +14,7 @@
 //! | `!scope/<hash>` | `End`: hash of what the copy covers: its tables, exclusions and masks |
 //! | `!table/` | `End`: every table of the copy has a `!table/<id>` entry |
 //! | `!table/<id>` | a table of the copy; the position is a fingerprint of its definition, or `End` if unknown |
+//! | `!stale/<name>` | `End`: this table lacks changes, whatever the positions say; it is resynced alone |
 //! | `!over/<partition>` | `End`: the lanes are forgetting this closed partition; some lanes may still list it |
 //! | `!replaced` | `End`: the sink found that its data does not match these positions |
 //! | `!reset` | `End`: the lanes were reset, so the sink may hold rows whose positions are unknown |
@@ -57,6 +58,8 @@ pub enum CheckpointEntry<'a> {
     Scope(&'a str),
     /// The id of a table that the copy covers. An extra entry with an empty id says that all tables are listed.
     Table(&'a str),
+    /// The name of a table that lacks changes which the other tables have.
+    Stale(&'a str),
     /// A closed partition that the lanes are removing from their checkpoints.
     Ended(&'a str),
     /// The sink's data does not match its checkpoints, for example because a table was dropped.
@@ -115,6 +118,7 @@ impl<'a> CheckpointEntry<'a> {
             "loaded" => Some(Self::Loaded),
             "scope" => Some(Self::Scope(rest)),
             "table" => Some(Self::Table(rest)),
+            "stale" => Some(Self::Stale(rest)),
             "over" => Some(Self::Ended(rest)),
             "replaced" => Some(Self::Replaced),
             "reset" => Some(Self::Reset),
@@ -167,6 +171,7 @@ impl fmt::Display for CheckpointEntry<'_> {
             Self::Loaded => f.write_str("!loaded"),
             Self::Scope(hash) => write!(f, "!scope/{hash}"),
             Self::Table(stamp) => write!(f, "!table/{stamp}"),
+            Self::Stale(name) => write!(f, "!stale/{name}"),
             Self::Ended(partition) => write!(f, "!over/{partition}"),
             Self::Replaced => f.write_str("!replaced"),
             Self::Reset => f.write_str("!reset"),

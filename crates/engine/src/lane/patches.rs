@@ -97,7 +97,7 @@ impl Patches {
     pub(crate) async fn resolve(&self, changes: &Changes, staged: &Staged, ahead: &ReadAhead) -> Result<Changes> {
         let mut resolved = changes.clone();
         let mut to_read = Vec::new();
-        for (table, patches) in by_table(changes) {
+        for (table, patches) in by_table(changes).into_iter().filter(|(table, _)| ahead.covers(&table.name)) {
             let (mut read, still): (Vec<_>, Vec<_>) =
                 patches.into_iter().partition(|&index| has_moved(changes.row(index)));
             read.extend(self.missing(changes, table, still, staged).await?);

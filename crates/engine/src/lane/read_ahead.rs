@@ -7,6 +7,7 @@
 //! The lanes and `follow` run at the same time, so they share a lock. Otherwise `follow` could declare the sink
 //! consistent while a lane still reads a row, and the tail would later overwrite that row with older values.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -18,6 +19,8 @@ pub struct ReadAhead(Arc<Mutex<ReadAheadState>>);
 #[derive(Debug, Default)]
 struct ReadAheadState {
     consistent: bool,
+    /// Set if all tables but these are consistent.
+    only: Option<BTreeSet<String>>,
     /// Number of lanes that are reading.
     reading: usize,
     /// Whether rows were read since the last request for a head.
@@ -64,7 +67,19 @@ impl ReadAhead {
 
     /// Sets whether the sink is consistent, when a session or a resync starts.
     pub(crate) fn set_consistent(&self, consistent: bool) {
-        self.state().consistent = consistent;
+        let mut state = self.state();
+        (state.consistent, state.only) = (consistent, None);
+    }
+
+    /// Declares only these `tables` of a consistent sink not consistent.
+    pub(crate) fn unsettle(&self, tables: BTreeSet<String>) {
+        let mut state = self.state();
+        (state.consistent, state.only) = (false, Some(tables));
+    }
+
+    /// Returns false for a table that [`Self::unsettle`] has left consistent.
+    pub(crate) fn covers(&self, table: &str) -> bool {
+        self.state().only.as_ref().is_none_or(|only| only.contains(table))
     }
 }
 

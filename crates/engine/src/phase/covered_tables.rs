@@ -6,7 +6,7 @@
 //!
 //! So driftless writes an entry for every covered table into the checkpoint of every lane. It compares the entries with
 //! the source at each start, and regularly while the stream runs. If the copy lacks rows or changes that the stream
-//! will not deliver, this is a gap.
+//! will not deliver, the table is [stale](super::stale_tables), or this is a gap.
 
 use std::sync::Arc;
 
@@ -16,6 +16,7 @@ use driftless_core::store::{Stamp, Store};
 
 use crate::claimed_lanes::ClaimedLanes;
 use crate::mode::Mode;
+use crate::phase::stale_tables;
 use crate::pipeline::Pipeline;
 
 /// The name and the stamp of each table in the stream.
@@ -66,7 +67,7 @@ pub(crate) async fn prove(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], 
             lost.join(", ")
         )));
     }
-    if !lost.is_empty() {
+    if !lost.is_empty() && !stale_tables::may_isolate(claimed) {
         // Record the loss first. The sink is about to create these tables again, and after a crash the next session
         // would not notice that they are empty.
         upto = vec![(CheckpointEntry::Replaced.id(), Position::End)];
@@ -79,9 +80,10 @@ pub(crate) async fn prove(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], 
     }
     Err(Error::position_lost(format!(
         "cannot continue the replica: data is missing in these tables: {}; each was dropped in the destination, was \
-         renamed at the source, or lacks the values of a new column; driftless resyncs the replica automatically",
+         renamed at the source, or lacks the values of a new column; a resync follows",
         lost.join(", ")
-    )))
+    ))
+    .in_tables(lost))
 }
 
 /// Waits for `Periods::tables`, then reads the source's tables. If the checkpoint has no table entries (`has_entries`
@@ -107,9 +109,9 @@ pub(crate) fn recheck(
 ) -> Result<()> {
     // Ignore the error: the stream itself detects a source that does not answer.
     let Ok(tables) = tables else { return Ok(()) };
-    let streamed = streamed(claimed.pipeline.source_store.as_ref(), &tables);
+    let streamed = streamed(claimed.pipeline.source_store.as_ref(), &stale_tables::without(claimed.pipeline, tables));
     let upto = match missing_entries(std::slice::from_ref(claimed.dispatcher.routed()), &streamed) {
-        Err(_) if !std::mem::replace(failed_before, true) => return Ok(()),
+        Err(_) if !std::mem::replace(failed_before, true) && !stale_tables::may_isolate(claimed) => return Ok(()),
         upto => upto?,
     };
     *failed_before = false;
@@ -144,10 +146,10 @@ fn missing_entries(lanes: &[Checkpoint], streamed: &StreamedTables) -> Result<Ve
     }
     Err(Error::position_lost(format!(
         "cannot continue the replica: row changes are missing for {}; at the source, each such table was newly \
-         created, was altered, or was removed from the publication and added back; driftless resyncs the replica \
-         automatically",
+         created, was altered, or was removed from the publication and added back; a resync follows",
         names.join(", ")
-    )))
+    ))
+    .in_tables(names))
 }
 
 #[cfg(test)]

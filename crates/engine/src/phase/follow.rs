@@ -7,32 +7,26 @@ use std::time::Duration;
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Batch, Checkpoint, CheckpointEntry, Hold, Op, Position, Table, WalkId};
-use driftless_core::source::{Evidence, Fut, Tail};
+use driftless_core::source::{Fut, Tail};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::claimed_lanes::{ClaimedLanes, Event};
 use crate::diff::tally::Tally;
 use crate::flow::resync_handoff::Handoff;
+use crate::phase::consistency::{Consistency, declare_consistent, publish_state, record_consistent};
 use crate::phase::resync::Comparer;
+use crate::phase::stale_tables::{self, Refitted};
 use crate::phase::{covered_tables, hold, snapshot};
 use crate::pipeline::{Pipeline, RepairRequest};
 use crate::plan::{self, Plan};
 use crate::status::Phase;
 use crate::{preflight, report};
 
-/// How close the sink is to being consistent.
-enum Consistency {
-    /// The walks of a resync are running.
-    Walking { generation: u64 },
-    /// The scans are finished. Next, the loop must request the source's head, and wait until the lanes reach it.
-    NeedsHead,
-    /// The sink becomes consistent when the frontier covers this head.
-    Until { head: Checkpoint, is_flushed: bool },
-    /// The sink is consistent, and the dispatch with this number records that; `None` if an earlier session has. Until
-    /// the record is durable, a process that starts without the source would not know, so no status may say it yet.
-    Recording(Option<u64>),
-    /// The sink is consistent.
-    Done,
+/// Why [`run`] has ended.
+pub(crate) enum Ended {
+    Held(Hold),
+    /// The lanes have committed everything. The next tail must include these tables.
+    Refitted(Refitted),
 }
 
 /// The event that ended a wait.
@@ -47,6 +41,7 @@ enum Wakeup {
     Repair(Option<RepairRequest>),
     /// The brake's verdict on the repair of a known difference.
     Judged(Result<Option<Hold>>),
+    Refitted(Result<Refitted>),
     /// The source's current tables.
     Tables(Result<Vec<Arc<Table>>>),
 }
@@ -71,26 +66,32 @@ struct SideTasks<'p> {
     tables: Fut<'p, Vec<Arc<Table>>>,
     /// Whether the last check found a table whose changes the stream may have missed.
     tables_check_failed: bool,
+    /// The wait for stale tables that can be resynced, and then its result.
+    refitting: Option<Fut<'p, Refitted>>,
+    refitted: Option<Refitted>,
     consistency: Consistency,
 }
 
-/// Follows the source's open stream `tail` until the brake trips. Sets `made_progress` once the sink is consistent.
+/// Follows the source's open stream `tail` and resyncs the `refitted` tables. Sets `made_progress` once the sink is
+/// consistent.
 pub(crate) async fn run(
     claimed: &mut ClaimedLanes<'_>,
     tail: &mut dyn Tail,
     plan: Plan,
     tables: &[Arc<Table>],
+    refitted: Option<&Refitted>,
     repairs: &mut mpsc::Receiver<RepairRequest>,
     made_progress: &mut bool,
-) -> Result<Hold> {
+) -> Result<Ended> {
     claimed.opened();
     // Take a waiting repair request from the queue now, so that the next session does not repeat a repair that fails.
     // Ignore the request if the operator has left.
-    let requester = if plan == Plan::Follow { repairs.try_recv().ok() } else { None };
+    let mut has_stale = !claimed.pipeline.status.get().stale_tables.is_empty();
+    let requester = if plan == Plan::Follow && !has_stale { repairs.try_recv().ok() } else { None };
     let requester = requester.filter(|requester| !requester.is_closed());
     let plan = if requester.is_some() { resync_first(claimed).await? } else { plan };
     let handoff = Handoff::default();
-    let mut tasks = SideTasks::new(claimed, &handoff, &plan, requester);
+    let mut tasks = SideTasks::new(claimed, &handoff, &plan, refitted, requester);
     loop {
         advance_and_release(claimed, tail, &handoff).await?;
         assert!(tasks.comparer.is_some() || claimed.dispatcher.window.is_none(), "a window must end with its comparer");
@@ -99,13 +100,18 @@ pub(crate) async fn run(
         if tasks.comparer.is_none() && matches!(tasks.consistency, Consistency::Done) {
             forget_ended(claimed)?;
             tasks.judge_difference(claimed);
+            if has_stale && let Some(next) = tasks.next_refitted(claimed) {
+                drop(tasks);
+                return claimed.flush().await.map(|()| Ended::Refitted(next));
+            }
         }
         tasks.request_needed_head(claimed);
-        record_consistent(claimed, &mut tasks.consistency)?;
+        record_consistent(claimed, &mut tasks.consistency, refitted)?;
         if matches!(tasks.consistency, Consistency::Recording(_)) {
             hold::arm(claimed).await?;
         }
-        if declare_consistent(claimed, &mut tasks.consistency) {
+        if declare_consistent(claimed, &mut tasks.consistency, refitted) {
+            has_stale = !claimed.pipeline.status.get().stale_tables.is_empty();
             *made_progress = true;
             tasks.building = Some(claimed.pipeline.sink.settle(claimed.pipeline.converter.sink_tables(tables)));
         }
@@ -114,7 +120,9 @@ pub(crate) async fn run(
         let event = match tasks.event(claimed, tail, repairs).await {
             // Write the received changes into the sink before the session ends. A source that is gone cannot send them
             // again. If a person must alter the sink's tables, these changes would not fit afterwards.
-            Err(error) if error.fault().is_recoverable() || error.fault() == Fault::Config => {
+            Err(error)
+                if error.fault().is_recoverable() || error.fault() == Fault::Config || !error.tables().is_empty() =>
+            {
                 return drain_and_fail(claimed, tasks, error).await;
             }
             event => event?,
@@ -122,13 +130,13 @@ pub(crate) async fn run(
         if let Event::Ready(wakeup) = event
             && let Some(hold) = tasks.handle(claimed, wakeup)?
         {
-            return Ok(hold);
+            return Ok(Ended::Held(hold));
         }
     }
 }
 
 /// Lets the lanes write the changes that they have, then returns `error`.
-async fn drain_and_fail(claimed: &mut ClaimedLanes<'_>, tasks: SideTasks<'_>, error: Error) -> Result<Hold> {
+async fn drain_and_fail(claimed: &mut ClaimedLanes<'_>, tasks: SideTasks<'_>, error: Error) -> Result<Ended> {
     drop(tasks);
     if !claimed.is_as_claimed() {
         claimed.drain().await?;
@@ -138,7 +146,13 @@ async fn drain_and_fail(claimed: &mut ClaimedLanes<'_>, tasks: SideTasks<'_>, er
 
 impl<'p> SideTasks<'p> {
     /// Prepares the tasks that run beside the tail, and starts the resync if `plan` has one.
-    fn new(claimed: &ClaimedLanes<'p>, handoff: &'p Handoff, plan: &Plan, requester: Option<RepairRequest>) -> Self {
+    fn new(
+        claimed: &ClaimedLanes<'p>,
+        handoff: &'p Handoff,
+        plan: &Plan,
+        refitted: Option<&'p Refitted>,
+        requester: Option<RepairRequest>,
+    ) -> Self {
         let frontier = claimed.dispatcher.frontier().checkpoint();
         let has_entries = frontier.names(&CheckpointEntry::Table("").id());
         let tables = Box::pin(covered_tables::read_after_pause(claimed.pipeline, has_entries));
@@ -147,6 +161,10 @@ impl<'p> SideTasks<'p> {
             claimed.set_phase(state, reason);
             let resync: Fut<'p, Tally> = Box::pin(Comparer::new(claimed, handoff).resync(generation, frontier.clone()));
             (Some(resync), Consistency::Walking { generation })
+        } else if let Some(refitted) = refitted {
+            claimed.signals.read_ahead.unsettle(refitted.names.clone());
+            let resync: Fut<'p, Tally> = Box::pin(refitted.compare(Comparer::new(claimed, handoff)));
+            (Some(resync), Consistency::WalkingTables)
         } else {
             publish_state(claimed, &Consistency::NeedsHead);
             (None, Consistency::NeedsHead)
@@ -162,13 +180,20 @@ impl<'p> SideTasks<'p> {
             building: None,
             tables,
             tables_check_failed: false,
+            refitting: None,
+            refitted: None,
             consistency,
         }
     }
 
     /// Waits for a batch of the tail, a result of a side task, or a repair request. Cancel-safe.
-    async fn next(&mut self, tail: &mut dyn Tail, repairs: &mut mpsc::Receiver<RepairRequest>) -> Result<Wakeup> {
-        let may_ask = self.requester.is_none() && self.comparer.is_none() && self.judging.is_none();
+    async fn next(
+        &mut self,
+        tail: &mut dyn Tail,
+        repairs: &mut mpsc::Receiver<RepairRequest>,
+        may_ask: bool,
+    ) -> Result<Wakeup> {
+        let may_ask = may_ask && self.requester.is_none() && self.comparer.is_none() && self.judging.is_none();
         tokio::select! {
             biased;
             tally = wait(&mut self.comparer) => Ok(Wakeup::Compared(tally)),
@@ -179,6 +204,7 @@ impl<'p> SideTasks<'p> {
             }
             hold = wait(&mut self.judging) => Ok(Wakeup::Judged(hold)),
             built = wait(&mut self.building) => Ok(Wakeup::Built(built)),
+            refitted = wait(&mut self.refitting) => Ok(Wakeup::Refitted(refitted)),
             tables = &mut self.tables => Ok(Wakeup::Tables(tables)),
             batch = tail.next() => Ok(Wakeup::Batch(batch?)),
             request = repairs.recv(), if may_ask => Ok(Wakeup::Repair(request)),
@@ -198,6 +224,14 @@ impl<'p> SideTasks<'p> {
         }
     }
 
+    /// Has the stale tables refitted. Returns some, once the lanes have received the tail up to their head.
+    fn next_refitted(&mut self, claimed: &ClaimedLanes<'p>) -> Option<Refitted> {
+        if self.refitting.is_none() && self.refitted.is_none() && self.building.is_none() {
+            self.refitting = Some(Box::pin(stale_tables::refit(claimed.pipeline)));
+        }
+        self.refitted.take_if(|next| claimed.dispatcher.routed().covers(&next.head) && !claimed.dispatcher.is_open())
+    }
+
     /// Requests the source's head, if [`Consistency::NeedsHead`] waits for it and no request is pending.
     fn request_needed_head(&mut self, claimed: &ClaimedLanes<'p>) {
         if matches!(self.consistency, Consistency::NeedsHead) && self.target.is_none() {
@@ -213,7 +247,12 @@ impl<'p> SideTasks<'p> {
         tail: &mut dyn Tail,
         repairs: &mut mpsc::Receiver<RepairRequest>,
     ) -> Result<Event<Wakeup>> {
-        let event = claimed.event(self.next(tail, repairs)).await?;
+        // A repair leaves out stale tables, so it waits for their resync.
+        let may_ask = claimed.pipeline.status.update(|status| !status.is_any_table_due());
+        let event = claimed.event(self.next(tail, repairs, may_ask)).await?;
+        if !matches!(event, Event::Ready(Wakeup::Batch(_))) {
+            stale_tables::refuse_unfollowed(claimed)?;
+        }
         if let Some(head) = self.answer.take()
             && let Some(head) = claimed.unless_busy(head)?
         {
@@ -234,6 +273,7 @@ impl<'p> SideTasks<'p> {
                 return claimed.dispatcher.changes(claimed.pool.compact(batch), now);
             }
             Wakeup::Noted => {}
+            Wakeup::Refitted(refitted) => (self.refitting, self.refitted) = (None, Some(refitted?)),
             Wakeup::Tables(tables) => {
                 covered_tables::recheck(claimed, tables, &mut self.tables_check_failed)?;
                 self.tables = Box::pin(covered_tables::read_after_pause(claimed.pipeline, true));
@@ -250,6 +290,11 @@ impl<'p> SideTasks<'p> {
                 let requester = self.requester.take();
                 if let Consistency::Walking { generation } = self.consistency {
                     finish_resync(claimed, generation, tally, requester)?;
+                    self.consistency = Consistency::NeedsHead;
+                } else if let Consistency::WalkingTables = self.consistency {
+                    let (pipeline, tally) = (claimed.pipeline.settings.id.as_str(), tally?);
+                    report::compared(pipeline, &tally);
+                    report::kept(pipeline, tally.kept);
                     self.consistency = Consistency::NeedsHead;
                 } else {
                     match &tally {
@@ -361,65 +406,6 @@ fn finish_resync(
         report::kept(claimed.pipeline.settings.id.as_str(), tally.kept);
     }
     Ok(())
-}
-
-/// Records that the sink is consistent, if the frontier covers the awaited head.
-fn record_consistent(claimed: &mut ClaimedLanes<'_>, consistency: &mut Consistency) -> Result<()> {
-    let Consistency::Until { head, is_flushed } = consistency else { return Ok(()) };
-    if !*is_flushed && claimed.dispatcher.routed().covers(head) {
-        // A lane holds back positions without changes, in the hope of some.
-        *is_flushed = true;
-        claimed.dispatcher.flush()?;
-    }
-    let frontier = claimed.dispatcher.frontier().checkpoint();
-    if !frontier.covers(head) || claimed.dispatcher.is_open() {
-        return Ok(());
-    }
-    if !claimed.signals.read_ahead.settle() {
-        *consistency = Consistency::NeedsHead;
-        return Ok(());
-    }
-    // The entry tells later sessions that lanes may no longer read rows ahead of the tail.
-    let entry = CheckpointEntry::Settled(plan::generation(std::slice::from_ref(frontier))).id();
-    let is_recorded = *frontier.get(&entry) == Position::End;
-    // The first complete replica may come from a resync, too.
-    let entries = [entry, CheckpointEntry::Loaded.id()].map(|entry| (entry, Position::End));
-    let seq = if is_recorded { None } else { Some(claimed.dispatcher.edit_checkpoint(&[], &entries)?) };
-    *consistency = Consistency::Recording(seq);
-    Ok(())
-}
-
-/// Declares the sink consistent once its record says so. Returns whether it did.
-fn declare_consistent(claimed: &mut ClaimedLanes<'_>, consistency: &mut Consistency) -> bool {
-    let Consistency::Recording(seq) = *consistency else { return false };
-    if seq.is_some_and(|seq| !claimed.dispatcher.frontier().has_passed(seq)) {
-        return false;
-    }
-    *consistency = Consistency::Done;
-    match claimed.pipeline.source.feed().map(|feed| feed.evidence) {
-        Some(Evidence::Unconfirmed) => report::unconfirmed(claimed.pipeline.settings.id.as_str()),
-        _ => report::consistency(claimed.pipeline.settings.id.as_str(), true),
-    }
-    claimed.pipeline.status.update(|status| {
-        status.consistent = true;
-        status.is_settled = true;
-    });
-    claimed.publish(claimed.pipeline.clock.now());
-    true
-}
-
-fn publish_state(claimed: &ClaimedLanes<'_>, consistency: &Consistency) {
-    claimed.pipeline.status.update(|status| {
-        status.reason = None;
-        if let Consistency::Walking { generation } = consistency {
-            let (phase, reason) = Phase::of_resync(*generation);
-            (status.phase, status.reason) = (phase, Some(reason));
-        } else {
-            // A consistent copy stays consistent while the source does not answer, even if a new session begins.
-            let is_away = status.consistent && !status.silence.is_zero();
-            status.set_following(matches!(consistency, Consistency::Done) || is_away);
-        }
-    });
 }
 
 /// Waits for an optional future. Never returns if there is none.

@@ -1,5 +1,6 @@
 //! The phases of a session: what it does with its claimed lanes.
 
+mod consistency;
 pub mod copy_once;
 pub(crate) mod covered_tables;
 pub(crate) mod follow;
@@ -7,3 +8,4 @@ pub(crate) mod gap;
 pub(crate) mod hold;
 pub(crate) mod resync;
 pub(crate) mod snapshot;
+pub(crate) mod stale_tables;

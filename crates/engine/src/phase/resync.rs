@@ -99,13 +99,21 @@ impl<'a> Comparer<'a> {
         Ok(self.tally)
     }
 
-    /// Compares everything once and writes the differences. Returns when they are durable.
-    pub(crate) async fn repair(mut self) -> Result<Tally> {
+    /// Compares everything but the stale tables once, and writes the differences. Returns when they are durable.
+    pub(crate) async fn repair(self) -> Result<Tally> {
+        let stale = self.pipeline.status.get().stale_tables;
+        self.repair_tables(|table| !stale.contains_key(&table.name)).await
+    }
+
+    /// The same for the tables that `is_chosen` accepts.
+    pub(crate) async fn repair_tables(mut self, is_chosen: impl Fn(&Table) -> bool) -> Result<Tally> {
         preflight::refuse_untrusted_source(self.pipeline).await?;
         // Remove extra rows first: they may have unique values that rows of the source need.
-        let ranges = swept_ranges(self.pipeline).await?;
+        let mut ranges = swept_ranges(self.pipeline).await?;
+        ranges.retain(|(range, _)| is_chosen(&range.table));
         self.walk_sink(None, ranges).await?;
-        let ranges = all_ranges(self.source.as_ref()).await?;
+        let mut ranges = all_ranges(self.source.as_ref()).await?;
+        ranges.retain(|(range, _)| is_chosen(&range.table));
         self.walk_source(None, ranges, &mut |_| Ok(())).await?;
         // The operator will look at the sink next, so everything must be durable before the answer.
         self.handoff.edit_checkpoint(Vec::new(), Vec::new()).await?;
@@ -122,7 +130,8 @@ impl<'a> Comparer<'a> {
     ) -> Result<()> {
         self.reset_progress(ranges.len());
         for (range, after) in ranges {
-            self.walk_range(id, &range, &range.table, after, &mut Scanned::Source(&mut *on_page)).await?;
+            let walked = self.walk_range(id, &range, &range.table, after, &mut Scanned::Source(&mut *on_page)).await;
+            walked.map_err(|error| error.in_tables([&range.table.name]))?;
         }
         Ok(())
     }
@@ -136,7 +145,8 @@ impl<'a> Comparer<'a> {
         for (range, after) in ranges {
             // Skip tables outside the stream's scope.
             let Some(table) = tables.get(&range.table.name) else { continue };
-            self.walk_range(id, &range, table, after, &mut Scanned::Sink).await?;
+            let walked = self.walk_range(id, &range, table, after, &mut Scanned::Sink).await;
+            walked.map_err(|error| error.in_tables([&table.name]))?;
         }
         Ok(())
     }

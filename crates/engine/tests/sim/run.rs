@@ -383,6 +383,7 @@ impl Run {
                 parallel: self.shape.parallel,
                 mode: Mode::Mirror,
                 brake: None,
+                isolates_tables: false,
                 permissions: Permissions { takeover, ..Permissions::default() },
                 timing: Timing::default(),
             },

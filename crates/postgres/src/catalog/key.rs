@@ -51,14 +51,14 @@ impl Candidate {
 }
 
 /// Chooses one of the indexes `candidates` as the key of table `shape`. If `tail` is set, requires that the server logs
-/// the key with every change. `mismatched_partitions` lists partitions whose replica identity differs from the table's.
+/// the key with every change. `partition_fixes` has a statement for each partition that does not.
 ///
 /// # Errors
 /// The reason why the table has no usable key, and how to fix that.
 pub(crate) fn choose<'c>(
     shape: &Shape,
     candidates: &'c [Candidate],
-    mismatched_partitions: &[String],
+    partition_fixes: &[String],
     tail: bool,
 ) -> Result<&'c Candidate, String> {
     let named = candidates.iter().find(|index| index.identity).filter(|_| shape.identity == Identity::Index);
@@ -81,13 +81,13 @@ pub(crate) fn choose<'c>(
         return Err(format!("its replica identity uses the index {:?}, which {flaw}", key.name));
     }
     if tail {
-        require_logged_key(shape, key, mismatched_partitions)?;
+        require_logged_key(shape, key, partition_fixes)?;
     }
     Ok(key)
 }
 
 /// Fails unless the server logs this key with every change.
-fn require_logged_key(shape: &Shape, key: &Candidate, mismatched_partitions: &[String]) -> Result<(), String> {
+fn require_logged_key(shape: &Shape, key: &Candidate, partition_fixes: &[String]) -> Result<(), String> {
     let table = shape.table_name();
     if shape.unlogged {
         return Err(format!("it is unlogged, so its changes are not in the WAL; run: alter table {table} set logged"));
@@ -106,10 +106,10 @@ fn require_logged_key(shape: &Shape, key: &Candidate, mismatched_partitions: &[S
             key.name
         ));
     }
-    if !mismatched_partitions.is_empty() {
+    if !partition_fixes.is_empty() {
         return Err(format!(
-            "the replica identity of these partitions differs from their table's: {}; give them the table's identity",
-            mismatched_partitions.join(", ")
+            "some of its partitions are unlogged, or have another replica identity; run: {}",
+            partition_fixes.join(" ")
         ));
     }
     Ok(())
@@ -174,9 +174,9 @@ mod tests {
     #[test]
     fn a_table_is_followed_only_if_its_log_carries_the_key() {
         let primary = [Candidate { primary: true, ..index("p") }];
-        let follow = |shape: Shape, mismatched_partitions: &[String]| {
-            choose(&shape, &primary, mismatched_partitions, false).unwrap();
-            choose(&shape, &primary, mismatched_partitions, true).map(|_| ())
+        let follow = |shape: Shape, partition_fixes: &[String]| {
+            choose(&shape, &primary, partition_fixes, false).unwrap();
+            choose(&shape, &primary, partition_fixes, true).map(|_| ())
         };
         follow(table(), &[]).unwrap();
         follow(Shape { identity: Identity::Full, ..table() }, &[]).unwrap();

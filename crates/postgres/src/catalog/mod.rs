@@ -124,10 +124,8 @@ pub async fn find(client: &Client, scope: &Scope, need: Need) -> Result<Found> {
 }
 
 /// Reads the definitions of the sink's tables that have the same names as `sources`. Each definition takes its key and
-/// row format (text or binary) from the source's table, matching columns by name. Do not call it within a transaction.
-///
-/// # Errors
-/// Config if a table lacks a column of the source's key.
+/// row format (text or binary) from the source's table, matching columns by name. The key is empty if a column of it is
+/// missing. Do not call it within a transaction.
 pub(crate) async fn counterparts(client: &Client, sources: &[Shape]) -> Result<Vec<Shape>> {
     in_transaction(client, || async move {
         let oids = read::named(client, sources).await?;
@@ -136,7 +134,7 @@ pub(crate) async fn counterparts(client: &Client, sources: &[Shape]) -> Result<V
             let source = sources.iter().find(|source| source.schema == shape.schema && source.name == shape.name);
             let source =
                 source.ok_or_else(|| Error::bug("cannot read the catalog: it returned an unexpected table"))?;
-            adopt_key_and_format(shape, source)?;
+            adopt_key_and_format(shape, source);
         }
         Ok(found.tables)
     })
@@ -168,25 +166,15 @@ async fn teleport(client: &Client, need: Need) -> Result<Found> {
 }
 
 /// Gives the sink's table `shape` the same key and row format (text or binary) as the source's table.
-fn adopt_key_and_format(shape: &mut Shape, source: &Shape) -> Result<()> {
+fn adopt_key_and_format(shape: &mut Shape, source: &Shape) {
     shape.flat_key = source.flat_key;
     shape.binary = source.binary;
-    let mut key = Vec::new();
-    for column in source.key.iter().filter_map(|&index| source.columns.get(index)) {
-        key.push(shape.column(&column.name).ok_or_else(|| {
-            Error::config(format!(
-                "cannot read table {:?} of the destination: it has no column {:?}, which is part of the source's key",
-                shape.full_name(),
-                column.name
-            ))
-        })?);
-    }
-    shape.key = key;
+    let key = source.key.iter().map(|&index| shape.column(&source.columns.get(index)?.name));
+    shape.key = key.collect::<Option<_>>().unwrap_or_default();
     for column in &mut shape.columns {
         let like = source.columns.iter().find(|like| like.name == column.name);
         column.binary = like.map_or(source.binary && column.sendable, |like| like.binary);
     }
-    Ok(())
 }
 
 /// Reads the definitions of the tables `oids`, which must not be partitions. `binary` says whether the source encodes

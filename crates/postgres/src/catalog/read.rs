@@ -25,11 +25,15 @@ select c.oid, n.nspname::text, c.relname::text, c.relkind::text, c.relreplident:
           where a.attrelid = l.oid and a.attinhcount > 0 and a.xmin = s.xmin and a.cmin = s.cmin)) then '+' end)
     from pg_partition_tree(c.oid) p join pg_class l on l.oid = p.relid join pg_inherits i on i.inhrelid = l.oid
     where p.level > 0 order by l.oid),
-  array(select p.relid::regclass::text from pg_partition_tree(c.oid) p join pg_class l on l.oid = p.relid
-    where p.isleaf and p.level > 0 and (l.relreplident <> c.relreplident
-      or l.relreplident = 'i' and not exists (select from pg_index i
-        where i.indrelid = l.oid and i.indisreplident and exists (select from pg_partition_ancestors(i.indexrelid) a
-          join pg_index r on r.indexrelid = a.relid where r.indrelid = c.oid and r.indisreplident)))),
+  array(select format('alter table %s %s;', p.relid, case when l.relpersistence = 'u' then 'set logged'
+      else 'replica identity ' || case c.relreplident when 'i' then concat('using index ', quote_ident(k.relname))
+        when 'f' then 'full' else 'default' end end)
+    from pg_partition_tree(c.oid) p join pg_class l on l.oid = p.relid
+      left join lateral (select x.relname, i.indisreplident from pg_index i join pg_class x on x.oid = i.indexrelid
+        where i.indrelid = l.oid and c.relreplident = 'i' and exists (select from pg_partition_ancestors(i.indexrelid) a
+          join pg_index r on r.indexrelid = a.relid where r.indrelid = c.oid and r.indisreplident) limit 1) k on true
+    where p.isleaf and p.level > 0 and (l.relpersistence = 'u' or l.relreplident <> c.relreplident
+      or l.relreplident = 'i' and k.indisreplident is not true)),
   coalesce((select string_agg(quote_ident(o.name) || '=' || quote_literal(o.value), ', ' order by o.place)
     from pg_options_to_table(c.reloptions) with ordinality as o(name, value, place)), ''),
   (select coalesce(string_agg(f.relfilenode::text, ' ' order by f.oid), '') from pg_class f
@@ -194,6 +198,7 @@ pub(super) async fn matching(client: &Client, patterns: &[Pattern]) -> Result<(V
     let rows = query(client, NAMES, &[]).await?;
     let (mut oids, mut refused) = (Vec::new(), Vec::new());
     let mut used = vec![false; patterns.len()];
+    let mut excluded = Vec::new();
     for row in &rows {
         let (schema, name): (&str, &str) = (get(row, 1)?, get(row, 2)?);
         let (kind, partition): (char, bool) = (letter(row, 3)?, get(row, 4)?);
@@ -202,6 +207,9 @@ pub(super) async fn matching(client: &Client, patterns: &[Pattern]) -> Result<(V
             if pattern.matches(schema, name) {
                 (*used, exact) = (true, exact || pattern.is_exact());
             }
+        }
+        if patterns.iter().any(|pattern| pattern.excludes() && pattern.matches(schema, name)) {
+            excluded.push(get(row, 0)?);
         }
         if !covers(patterns, schema, name) {
             continue;
@@ -224,6 +232,7 @@ pub(super) async fn matching(client: &Client, patterns: &[Pattern]) -> Result<(V
         return Err(Error::refused(why).during("find the tables to replicate"));
     }
     add_children(&rows, patterns, &mut oids)?;
+    add_children(&rows, &[], &mut excluded)?;
     let mut tables = Vec::with_capacity(oids.len());
     for row in &rows {
         let (oid, schema, name): (u32, &str, &str) = (get(row, 0)?, get(row, 1)?, get(row, 2)?);
@@ -232,9 +241,9 @@ pub(super) async fn matching(client: &Client, patterns: &[Pattern]) -> Result<(V
         if covered && is_table && !partition {
             tables.push(oid);
         }
-        // A partition is copied through its root table. If no pattern covers the root, refuse the partition: otherwise
+        // A partition is copied through its root table. If no pattern names the root, refuse the partition: otherwise
         // a `*` would silently skip its rows.
-        let lacks_root = partition && !covered && covers(patterns, schema, name);
+        let lacks_root = partition && !covered && !excluded.contains(&oid) && covers(patterns, schema, name);
         if lacks_root && !refused.iter().any(|known| known.table == table) {
             refused.push(Refusal { table, why: PARTITION.into() });
         }
@@ -437,8 +446,8 @@ impl Parts {
         shape.parents = get(row, 11)?;
         shape.heap = get::<Vec<u32>>(row, 12)?.try_into().unwrap_or_default();
         shape.portable = !not_portable;
-        let mismatched_partitions: Vec<String> = get(row, 8)?;
-        let key = match key::choose(&shape, &candidates, &mismatched_partitions, need == Need::Tail) {
+        let partition_fixes: Vec<String> = get(row, 8)?;
+        let key = match key::choose(&shape, &candidates, &partition_fixes, need == Need::Tail) {
             Ok(key) => key,
             Err(_) if need == Need::Columns => return Ok(Ok(shape)),
             Err(why) => return Ok(Err(Refusal { table: shape.full_name(), why })),

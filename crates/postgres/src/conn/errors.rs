@@ -106,7 +106,8 @@ impl ServerError {
             sentence.push_str(&format!(", {what} {name:?}"));
         }
         // Give no advice for an error that a function or trigger raised: only its author knows the fix.
-        if let Some(advice) = advice(code).filter(|_| !self.message.is_empty() || code.starts_with("22")) {
+        if let Some(advice) = advice(code, &self.message).filter(|_| !self.message.is_empty() || code.starts_with("22"))
+        {
             sentence.push_str(&format!("; {advice}"));
         }
         sentence
@@ -139,18 +140,19 @@ fn fault_of(code: &str) -> Fault {
     }
 }
 
-fn advice(code: &str) -> Option<&'static str> {
+fn advice(code: &str, message: &str) -> Option<&'static str> {
     Some(match code {
         "22P05" => {
             "the database cannot encode a character of the row; recreate it with `encoding 'UTF8' template template0`"
         }
-        "23502" => "the source allows NULL there; run `alter table … alter column … drop not null` at the destination",
         "28P01" => "check the user and the password in the connection string",
         "28000" => "check the user in the connection string, the client certificate, and pg_hba.conf at the server",
         "3D000" => "check the database in the connection string, or create it",
+        "42501" if message.contains("row-level security") => "run `alter role … bypassrls` for driftless's role",
         "42501" => "grant the missing privilege; `driftless check` says how",
         "53300" => "raise max_connections or max_wal_senders, or lower `parallel`",
         "53100" => "free up space on the server's disk",
+        "08P01" if message.contains("insufficient data") => "the types of a column may differ; run `driftless check`",
         "08P01" => "connect to the server itself and not through a connection pooler",
         "25006" => "this server is read-only; name the primary, or add target_session_attrs=read-write",
         _ => return None,

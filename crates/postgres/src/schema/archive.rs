@@ -99,12 +99,15 @@ impl Archive {
         Ok((restore, list))
     }
 
-    /// Returns the statement that removes `entry`; empty if there is none.
+    /// Returns the statement that removes `entry`; empty if there is none. What depends on it goes too, unless that may
+    /// hold data: the next restore brings it back.
     pub(super) async fn removal(&self, entry: &Entry) -> Result<String> {
         let (mut restore, _list) = self.reader_of(&[entry])?;
-        let script = output(restore.args(["--clean", "--file=-"])).await?;
+        let script = output(restore.args(["--clean", "--if-exists", "--file=-"])).await?;
         let first = script.split(toc::MARKER).next().unwrap_or_default().lines();
-        Ok(first.filter(|line| line.starts_with("DROP ") || line.starts_with("ALTER ")).collect())
+        let sql: String = first.filter(|line| line.starts_with("DROP ") || line.starts_with("ALTER ")).collect();
+        let cascades = entry.is(&["CONSTRAINT", "FUNCTION", "INDEX", "MATERIALIZED VIEW", "VIEW"]);
+        Ok(sql.strip_suffix(';').filter(|_| cascades).map(|sql| format!("{sql} CASCADE;")).unwrap_or(sql))
     }
 
     /// Creates `entries` in `database`, and goes on after those that its server refuses. Returns the first lines of its

@@ -3,14 +3,17 @@
 use std::collections::BTreeSet;
 
 use super::toc::Entry;
-use crate::ddl::quote;
-use crate::shape::Shape;
+use crate::ddl::{self, quote};
+use crate::name::TableName;
+use crate::shape::{Column, Shape};
 
-/// Returns the lines of a definition in a form that outlasts a restore. A server prints an expression that it has
-/// printed before with other parentheses and casts to text.
+/// Returns a part of a definition in a form that outlasts a restore. A server prints an expression that it has printed
+/// before with other parentheses and casts to text.
+fn plain(line: &str) -> String {
+    line.trim_end_matches(',').replace("::text[]", "").replace("::text", "").replace(['(', ')'], "")
+}
+
 fn lines(entry: &Entry) -> Vec<String> {
-    let plain =
-        |line: &str| line.trim_end_matches(',').replace("::text[]", "").replace("::text", "").replace(['(', ')'], "");
     let mut lines: Vec<_> = entry.sql.lines().map(plain).collect();
     // Columns are matched by their names.
     if entry.kind == "TABLE" {
@@ -45,20 +48,112 @@ pub(super) fn in_place(source: &Entry, sink: &Entry) -> Option<String> {
                 |(what, role): (&str, &str)| format!("REVOKE {what} FROM {}\n", role.replace(" WITH GRANT OPTION", ""));
             grants.map(revoke).collect::<String>() + &new.join("\n")
         }
+        // The first line has the names of the parameters and the type of the result, which cannot be replaced.
+        "FUNCTION" | "PROCEDURE" if source.sql.lines().next() == sink.sql.lines().next() => {
+            source.sql.replacen("CREATE ", "CREATE OR REPLACE ", 1)
+        }
+        "SEQUENCE" if source.sql.starts_with("CREATE SEQ") && sink.sql.starts_with("CREATE SEQ") => {
+            let default = |clause, words| if source.sql.contains(clause) { "" } else { words };
+            let defaults = [default("    AS ", " AS bigint"), default("    CYCLE", " NO CYCLE"), "\n"].concat();
+            source.sql.replacen("CREATE", "ALTER", 1).replacen('\n', &defaults, 1)
+        }
+        // A serial column has become an identity column.
+        "SEQUENCE" if sink.sql.starts_with("CREATE SEQ") && source.sql.starts_with("ALTER") => return None,
+        "DOMAIN" if domain_checks(source) != domain_checks(sink) => {
+            let [new, old] = [source, sink].map(domain_checks);
+            let drops =
+                old.difference(&new).filter_map(|check| Some(format!("DROP {}", check.split_once(" CHECK ")?.0)));
+            let all = drops.chain(new.difference(&old).map(|check| format!("ADD {check}")));
+            let name = ddl::qualified(&source.schema, &source.name);
+            all.map(|action| format!("ALTER DOMAIN {name} {action};")).collect::<Vec<_>>().join("\n")
+        }
         _ if !new.is_empty() && new.iter().all(|line| line.starts_with("ALTER ") && line.ends_with(';')) => {
             new.join("\n")
         }
-        "FUNCTION" | "PROCEDURE" | "VIEW" => source.sql.replacen("CREATE ", "CREATE OR REPLACE ", 1),
         // Removing these would lose data.
         "TABLE" | "SEQUENCE" | "TYPE" | "DOMAIN" | "SCHEMA" | "EXTENSION" => {
-            format!("alter it to match: {}", source.sql)
+            format!("run the source's migration at the destination too; its result is: {}", source.sql)
         }
         _ => return None,
     })
 }
 
+fn domain_checks(domain: &Entry) -> BTreeSet<&str> {
+    domain
+        .sql
+        .lines()
+        .filter(|line| line.starts_with("\tCONSTRAINT "))
+        .map(|line| line.trim().trim_end_matches(';'))
+        .collect()
+}
+
+/// Whether the destination's rows may not survive [`to_fit`]: values of one category of types need not be valid in another.
+pub(crate) fn is_unrelated(source: &Shape, sink: &Shape) -> bool {
+    let category = |column: &Column| sink.column(&column.name).map(|at| sink.columns[at].category);
+    let mut common = source.columns.iter().filter_map(|column| Some((category(column)?, column.category))).peekable();
+    common.peek().is_none() || common.any(|(old, new)| old != new && new != 'S')
+}
+
+/// Returns the advice for a table that no `ALTER TABLE` makes fit.
+pub(crate) fn replacement(table: &TableName) -> String {
+    format!(
+        "if the source's table is right, run `drop table {table} cascade` at the destination, and driftless copies it again"
+    )
+}
+
+/// Returns the statements without which a table cannot take the source's rows. A new column with the type and the place
+/// of a lost one is taken for a rename. The resync that follows makes a wrong guess harmless.
+pub(crate) fn to_fit(source: &Shape, sink: &Shape) -> Option<String> {
+    let is_common = |column: &&Column| source.column(&column.name).and(sink.column(&column.name)).is_some();
+    let place = |shape: &Shape, column: &Column| {
+        shape.columns.iter().take_while(|one| *one != column).filter(is_common).count()
+    };
+    let mut lost: Vec<_> = sink.columns.iter().filter(|column| !is_common(column)).collect();
+    let mut all = Vec::new();
+    for column in &source.columns {
+        let (name, kind) = (quote(&column.name), &column.type_name);
+        let is_twin = |old: &&Column| old.type_name == *kind && place(sink, old) == place(source, column);
+        all.push(match (sink.column(&column.name).map(|at| &sink.columns[at]), lost.iter().position(is_twin)) {
+            (Some(other), _) if other.type_name == *kind => continue,
+            (Some(other), _) => {
+                let before = other.default.iter().map(|_| format!("alter {name} drop default"));
+                let after = column.default.iter().map(|value| format!("alter {name} set default {value}"));
+                let retype = format!("alter {name} type {kind} using {name}::text::{kind}");
+                before.chain([retype]).chain(after).collect::<Vec<_>>().join(", ")
+            }
+            _ if sink.generated_column(&column.name).is_some() => format!("alter {name} drop expression"),
+            (None, Some(old)) => format!("rename {} to {name}", quote(&lost.remove(old).name)),
+            (None, None) => format!("add {name} {kind}{}", ddl::collate(column.collation.as_deref())),
+        });
+    }
+    let required =
+        lost.iter().filter(|column| column.not_null && column.default.is_none() && column.identity.is_none());
+    all.extend(required.map(|column| format!("drop {} cascade", quote(&column.name))));
+    let all: Vec<_> = all.iter().map(|action| format!("alter table {} {action};", source.table_name())).collect();
+    (!all.is_empty()).then(|| all.join(" "))
+}
+
+/// Returns the statement that gives a table the source's key.
+pub(crate) fn rekey(source: &Shape, sink: &Shape) -> Option<String> {
+    let Some(key) = source.constraints.iter().find(|one| one.name == source.key_index) else {
+        return source.indexes.iter().find(|one| one.name == source.key_index).map(|one| one.definition.clone() + ";");
+    };
+    let old = sink.constraints.iter().filter(|one| one.name == key.name || (one.kind, key.kind) == ('p', 'p'));
+    let old: Vec<_> = old.map(|one| format!("drop constraint {} cascade, ", quote(&one.name))).collect();
+    Some(format!(
+        "alter table {} {}add constraint {} {};",
+        source.table_name(),
+        old.concat(),
+        quote(&key.name),
+        key.definition
+    ))
+}
+
 /// Returns the statement that gives a table the source's columns, defaults, NOT NULL and check constraints.
 pub(super) fn alterations(source: &Shape, sink: &Shape) -> Option<String> {
+    if let Some(first) = to_fit(source, sink) {
+        return Some(first);
+    }
     let mut all = Vec::new();
     for (from, to, is_new) in [(sink, source, false), (source, sink, true)] {
         let checks = from.constraints.iter().filter(|one| one.kind == 'c');
@@ -72,11 +167,7 @@ pub(super) fn alterations(source: &Shape, sink: &Shape) -> Option<String> {
         }
     }
     for column in &source.columns {
-        // A column may have been renamed, and only the operator knows.
         let (name, other) = (quote(&column.name), &sink.columns[sink.column(&column.name)?]);
-        if column.type_name != other.type_name {
-            all.push(format!("alter {name} type {0} using {name}::text::{0}", column.type_name));
-        }
         if column.default != other.default {
             let how = column
                 .default
@@ -88,8 +179,15 @@ pub(super) fn alterations(source: &Shape, sink: &Shape) -> Option<String> {
             all.push(format!("alter {name} {} not null", if column.not_null { "set" } else { "drop" }));
         }
     }
-    let dropped = sink.all_columns().filter(|one| source.all_columns().all(|other| other.name != one.name));
-    all.extend(dropped.map(|column| format!("drop {}", quote(&column.name))));
+    let formula =
+        |shape: &Shape, name| shape.generated_column(name).and_then(|one| one.column.default.as_deref().map(plain));
+    let is_kept = |name| formula(source, name) == formula(sink, name);
+    let dropped = sink
+        .all_columns()
+        .filter(|one| source.all_columns().all(|other| other.name != one.name) || !is_kept(&one.name));
+    all.extend(dropped.map(|column| format!("drop {} cascade", quote(&column.name))));
+    let added = source.generated.iter().filter(|one| !is_kept(&one.column.name));
+    all.extend(added.map(|one| format!("add {}", ddl::column_definition(source, &one.column))));
     (!all.is_empty()).then(|| format!("alter table {} {};", source.table_name(), all.join(", ")))
 }
 

@@ -5,7 +5,7 @@
 //! replaced or removed: [`Schema::differences`] has the statement for the operator.
 
 mod archive;
-mod diff;
+pub(crate) mod diff;
 mod tables;
 mod toc;
 
@@ -107,7 +107,9 @@ impl DumpCache {
         );
         let row = client.row(&sql, &[]).await.map_err(failed)?;
         let (names, oids): (Vec<_>, Vec<_>) = without.into_iter().map(|(name, one)| (name.clone(), one.oid)).unzip();
-        let (state, major) = (format!("{} {oids:?}", get::<i64>(&row, 0)?), get(&row, 1)?);
+        // The list of tables may be older than the catalog's state.
+        let listed: Vec<_> = with.iter().map(|(name, one)| (name.text(), one.oid)).collect();
+        let (state, major) = (format!("{} {oids:?} {listed:?}", get::<i64>(&row, 0)?), get(&row, 1)?);
         if let Some((_, archive)) = self.1.lock().clone().filter(|(known, _)| *known == state) {
             return Ok((archive, major));
         }
@@ -194,6 +196,11 @@ impl Schema {
         Ok(self.inventory(session, shapes).await?.stale().iter().map(|(_, one)| one.root.text()).collect())
     }
 
+    /// Renames the tables that the source has renamed. A resync must follow.
+    pub(crate) async fn rename_tables(&self, session: &Session, shapes: &[Arc<Shape>]) -> Result<()> {
+        self.inventory(session, shapes).await?.rename(&session.client).await
+    }
+
     /// Returns what the destination lacks for the missing tables. Changes nothing.
     pub(crate) async fn preflight(&self, session: &Session, shapes: &[Arc<Shape>]) -> Result<Vec<Finding>> {
         let all = self.inventory(session, shapes).await?;
@@ -224,6 +231,7 @@ impl Schema {
     /// Returns whether anything has changed.
     pub(crate) async fn create_tables(&self, session: &Session, shapes: &[Arc<Shape>], may_drop: bool) -> Result<bool> {
         let (sink, mut all) = (&*session.client, self.inventory(session, shapes).await?);
+        all.refuse_repartitioned()?;
         let stale: Vec<_> = all.stale().iter().map(|(name, _)| name.to_string()).collect();
         if !stale.is_empty() {
             if !may_drop {
@@ -331,6 +339,11 @@ impl Schema {
         let (mut found, [ours, theirs]) =
             (Vec::new(), [&dumps.source, &dumps.sink].map(|archive| foreign(archive, &all)));
         let known: BTreeSet<_> = dumps.source.entries.iter().chain(&dumps.source.others).map(Entry::key).collect();
+        for (name, _) in all.orphans().filter(|(name, _)| catalog::covers(&self.patterns, &name.schema, &name.name)) {
+            let what = format!("only the destination has table {name}; drop it if the source has lost it on purpose");
+            found.push(Finding::warning(what, format!("drop table {name} cascade;")));
+        }
+        let mut last = Vec::new();
         for extra in dumps.sink.entries.iter().rev().filter(|entry| !known.contains(&entry.key())) {
             let advice = match &*extra.kind {
                 "COMMENT" | "TABLE ATTACH" | "INDEX ATTACH" | "SEQUENCE OWNED BY" => continue,
@@ -341,7 +354,13 @@ impl Schema {
             // A further view or function hinders no application.
             let level =
                 if extra.is_part() && extra.kind != "SEQUENCE" { level(&theirs, extra) } else { Level::Warning };
-            found.push(Finding::new(level, format!("only the destination has {extra}"), advice));
+            // Rows may be found by it until the table has its new primary key.
+            let list = if extra.is(&["CONSTRAINT", "INDEX"]) && extra.sql.contains(" UNIQUE ") {
+                &mut last
+            } else {
+                &mut found
+            };
+            list.push(Finding::new(level, format!("only the destination has {extra}"), advice));
         }
         for (entry, there) in dumps.pairs(session, stage) {
             let Some(there) = there else {
@@ -362,7 +381,7 @@ impl Schema {
             };
             found.push(Finding::new(level(&ours, entry), format!("the destination differs in {entry}"), advice));
         }
-        Ok(found.into_iter().map(|one| Finding { advice: diff::one_line(&one.advice), ..one }).collect())
+        Ok(found.into_iter().chain(last).map(|one| Finding { advice: diff::one_line(&one.advice), ..one }).collect())
     }
 }
 

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use driftless_core::error::Result;
+use driftless_core::error::{Error, Result};
 use tokio_postgres::Client;
 
 use super::{Stage, failed};
@@ -16,11 +16,12 @@ use crate::shape::Shape;
 use crate::writer::session::get;
 
 const RELATIONS: &str = "\
-    with named as (select c.oid, n.nspname::text as schema, c.relname::text as name, c.relispartition, c.relpartbound \
+    with named as (select c.oid, n.nspname::text as schema, c.relname::text as name, c.relispartition, c.relpartbound, \
+            c.relkind \
         from pg_class c join pg_namespace n on n.oid = c.relnamespace \
         where c.relkind in ('r', 'p') and n.nspname !~ '^pg_' and n.nspname not in ('information_schema', 'driftless')) \
     select c.oid, c.schema, c.name, r.schema, r.name, quote_ident(p.schema) || '.' || quote_ident(p.name), \
-        pg_get_expr(c.relpartbound, 0) \
+        pg_get_expr(c.relpartbound, 0), c.relkind = 'p' \
     from named c join named r on r.oid = coalesce(pg_partition_root(c.oid), c.oid) \
         left join pg_inherits i on i.inhrelid = c.oid and c.relispartition left join named p on p.oid = i.inhparent";
 
@@ -31,6 +32,7 @@ pub(super) struct Relation {
     pub root: TableName,
     /// For a partition, its parent and its bounds in SQL.
     pub place: Option<(String, String)>,
+    is_partitioned: bool,
 }
 
 pub(super) type Relations = BTreeMap<TableName, Relation>;
@@ -38,7 +40,15 @@ pub(super) type Relations = BTreeMap<TableName, Relation>;
 pub(super) async fn relations(client: &Client) -> Result<Relations> {
     let one = |row| {
         let name = |at| Result::Ok(TableName { schema: get(row, at)?, name: get(row, at + 1)? });
-        Ok((name(1)?, Relation { oid: get(row, 0)?, root: name(3)?, place: Option::zip(get(row, 5)?, get(row, 6)?) }))
+        Ok((
+            name(1)?,
+            Relation {
+                oid: get(row, 0)?,
+                root: name(3)?,
+                place: Option::zip(get(row, 5)?, get(row, 6)?),
+                is_partitioned: get(row, 7)?,
+            },
+        ))
     };
     let rows = client.rows(RELATIONS, &[]).await.map_err(failed)?;
     rows.iter().map(one).collect()
@@ -94,6 +104,43 @@ impl Inventory {
         let own = self.sink.iter().filter(|(name, one)| one.place.is_some() && self.made.contains(&name.text()));
         let own = own.filter(|(_, one)| self.shapes.contains_key(&one.root) && self.source.contains_key(&one.root));
         own.filter(|(name, one)| self.source.get(name).is_none_or(|now| now.place != one.place)).collect()
+    }
+
+    /// Fails if a table that driftless has created is partitioned on only one side.
+    pub(super) fn refuse_repartitioned(&self) -> Result<()> {
+        let differs = |name: &&TableName| {
+            let both = self.source.get(name).zip(self.sink.get(name));
+            !self.is_foreign(name) && both.is_some_and(|(one, other)| one.is_partitioned != other.is_partitioned)
+        };
+        let Some(name) = self.shapes.keys().find(differs) else { return Ok(()) };
+        let what =
+            format!("cannot copy table {name}: only one side has it partitioned; {}", super::diff::replacement(name));
+        Err(Error::config(what).in_tables([name.text()]))
+    }
+
+    /// The tables that driftless has created, and that the source no longer has.
+    pub(super) fn orphans(&self) -> impl Iterator<Item = (&TableName, &Relation)> {
+        let own = self.sink.iter().filter(|(name, one)| one.place.is_none() && self.made.contains(&name.text()));
+        own.filter(|(name, _)| !self.source.contains_key(name))
+    }
+
+    /// Gives an orphan the name of a missing table, if it has the index of that table's key: a rename keeps it.
+    pub(super) async fn rename(&self, sink: &Client) -> Result<()> {
+        for (name, shape) in self.shapes.iter().filter(|(name, _)| !self.sink.contains_key(name)) {
+            let index = TableName::new(&name.schema, &shape.key_index).to_string();
+            let owner =
+                sink.values("select indrelid from pg_index where indexrelid = to_regclass($1)", &[&index]).await;
+            let owner: Vec<u32> = owner.map_err(failed)?;
+            if let Some((old, _)) = self.orphans().find(|(_, one)| owner.contains(&one.oid)) {
+                let record = "insert into driftless.made_table values ($1, true) on conflict do nothing";
+                sink.rows(record, &[&name.text()]).await.map_err(failed)?;
+                sink.batch_execute(&format!("alter table {old} rename to {}", quote(&name.name)))
+                    .await
+                    .map_err(failed)?;
+                tracing::info!(from = old.text(), to = name.text(), "renamed a table in the destination");
+            }
+        }
+        Ok(())
     }
 
     /// Attaches the partitions that exist, and gives them their rows that have arrived in a default partition.

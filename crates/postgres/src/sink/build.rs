@@ -10,20 +10,22 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, Result};
 use driftless_core::model::{Finding, Layout, Table};
+use futures_util::future::join_all;
 use tokio_postgres::error::SqlState;
 
 use crate::conn::{Query as _, translate};
 use crate::schema::Stage;
-use crate::shape::{Column, Shape};
+use crate::shape::Shape;
 use crate::sink::dry_run::dry_run;
-use crate::sink::{indexes, names};
+use crate::sink::names;
+use crate::sink::survey::{Next, Survey};
 use crate::writer::destination::Destination;
 use crate::writer::locks;
 use crate::writer::session::Session;
 use crate::writer::target::Target;
-use crate::writer::widen::{additions, renamed, unfilled, widen};
+use crate::writer::widen::unfilled;
 use crate::{audit, ddl};
 
 /// Returns the tables that were dropped, or that got a column without its values: see
@@ -38,16 +40,15 @@ pub(crate) async fn lost(destination: &Destination, tables: &[Arc<Table>]) -> Re
         return Ok(lost);
     }
     let session = Session::for_schema(destination).await?;
-    for table in tables.iter().filter(|table| !table.is_pseudo()) {
-        let shape = Shape::of(table)?;
+    let shapes = shapes(tables)?;
+    for (shape, target) in shapes.iter().zip(targets(&session, &shapes).await) {
         let (target, before) =
-            (Target::find(&session, &shape.schema, &shape.name).await?, destination.fitted(&shape.full_name()));
-        let is_unfilled = |target: &Target| before.is_some_and(|before| !unfilled(target, &shape, &before).is_empty());
+            (target.map_err(|error| error.in_tables([shape.full_name()]))?, destination.fitted(&shape.full_name()));
+        let is_unfilled = |target: &Target| before.is_some_and(|before| !unfilled(target, shape, &before).is_empty());
         if target.as_ref().is_none_or(is_unfilled) {
-            lost.push(table.name.clone());
+            lost.push(shape.full_name());
         }
     }
-    let shapes = shapes(tables)?;
     if let Some(schema) = destination.schema().filter(|_| shapes.iter().any(|shape| shape.partition_key.is_some())) {
         lost.extend(schema.regrouped(&session, &shapes).await?);
     }
@@ -58,6 +59,11 @@ pub(super) fn shapes(tables: &[Arc<Table>]) -> Result<Vec<Arc<Shape>>> {
     tables.iter().filter(|table| !table.is_pseudo()).map(|table| Shape::of(table)).collect()
 }
 
+/// Looks up the destination's tables side by side, so that their number adds no round trips.
+pub(super) async fn targets(session: &Session, shapes: &[Arc<Shape>]) -> Vec<Result<Option<Target>>> {
+    join_all(shapes.iter().map(|shape| Target::find(session, &shape.schema, &shape.name))).await
+}
+
 /// Waits until no other session of driftless creates tables or their parts. The lock ends with the session.
 pub(super) async fn lock_tables(session: &Session) -> Result<()> {
     let locked = session.client.batch_execute("select pg_advisory_lock(hashtext('driftless'), hashtext('!tables'))");
@@ -65,7 +71,7 @@ pub(super) async fn lock_tables(session: &Session) -> Result<()> {
 }
 
 /// Creates the tables that must exist before the first change: see [`driftless_core::sink::Sink::prepare`].
-pub(crate) async fn prepare(destination: &Destination, tables: &[Arc<Table>], load: bool) -> Result<()> {
+pub(super) async fn prepare(destination: &Destination, tables: &[Arc<Table>], next: Next) -> Result<()> {
     // In the Teleport layout, the claim has created the tables.
     if destination.layout == Layout::Cluster {
         return Ok(());
@@ -77,18 +83,20 @@ pub(crate) async fn prepare(destination: &Destination, tables: &[Arc<Table>], lo
     }
     // Siblings end their first copies at different times. So create keys and indexes now, not after the first copy.
     // A log file may repeat an event, which only the key finds.
-    let load = load && !destination.has_siblings && !destination.is_audit;
-    let mut survey = Survey::default();
-    for table in tables.iter().filter(|table| !table.is_pseudo()) {
-        survey.check_table(&session, destination, &Shape::of(table)?, load, Mode::AddColumns).await?;
+    let next = if destination.has_siblings || destination.is_audit { Next::Stream } else { next };
+    let (load, shapes) = (next == Next::Load, shapes(tables)?);
+    if let Some(schema) = destination.schema().filter(|_| next == Next::Resync) {
+        Box::pin(schema.rename_tables(&session, &shapes)).await?;
     }
+    let mut survey = Survey::of(&session, destination, &shapes, next, false).await?;
     // With `load`, keys and indexes are built only after the first copy. So find out now whether the server would
     // refuse them. Without `load`, `create_table` builds them at once.
     if load && destination.schema().is_none() {
         survey.findings.extend(dry_run(&session, &survey.missing).await?);
     }
     if !survey.findings.is_empty() {
-        return Err(Error::config(format!("cannot prepare the destination: {}", join_findings(&survey.findings))));
+        let what = format!("cannot prepare the destination: {}", join_findings(&survey.findings));
+        return Err(Error::config(what).in_tables(survey.unfit));
     }
     let is_any_missing = !survey.missing.is_empty();
     for shape in &survey.missing {
@@ -102,13 +110,16 @@ pub(crate) async fn prepare(destination: &Destination, tables: &[Arc<Table>], lo
         }
     }
     if let Some(schema) = destination.schema() {
-        let shapes = shapes(tables)?;
-        if is_any_missing || shapes.iter().any(|shape| shape.partition_key.is_some()) {
+        if is_any_missing || next == Next::Resync || shapes.iter().any(|shape| shape.partition_key.is_some()) {
             lock_tables(&session).await?;
             Box::pin(schema.create_tables(&session, &shapes, true)).await?;
             destination.tables_changed();
         }
-        return if load || !is_any_missing { Ok(()) } else { settle(destination, tables).await };
+        return if load || (!is_any_missing && next == Next::Stream) {
+            Ok(())
+        } else {
+            settle(destination, tables).await
+        };
     }
     for shape in parents_first(survey.missing) {
         create_table(&session, &shape, load).await?;
@@ -149,47 +160,6 @@ fn parents_first(mut tables: Vec<Arc<Shape>>) -> Vec<Arc<Shape>> {
     ordered
 }
 
-/// Lists the columns that are generated columns at the source, but ordinary columns in the destination. The pipeline
-/// does not carry their values.
-fn not_generated(target: &Target, shape: &Shape) -> Vec<String> {
-    let is_ordinary = |name: &str| target.column(name).is_some_and(|existing| !existing.generated);
-    let columns = shape.generated.iter().map(|generated| &generated.column);
-    let clause = |column: &Column| {
-        let expression = column.default.as_deref().unwrap_or_default();
-        format!("has column {:?} as an ordinary column, but the source generates it as {expression}", column.name)
-    };
-    columns.filter(|column| is_ordinary(&column.name)).map(clause).collect()
-}
-
-/// Returns a warning that names the columns that allow NULL in the source but not in the destination.
-fn stricter_not_null(target: &Target, shape: &Shape) -> Option<Finding> {
-    let is_not_null = |name: &str| target.column(name).is_some_and(|existing| existing.not_null);
-    let columns = shape.columns.iter().enumerate().filter(|(index, _)| !shape.key.contains(index));
-    let columns = columns.filter(|(_, column)| !column.not_null && is_not_null(&column.name));
-    let columns: Vec<String> = columns.map(|(_, column)| ddl::quote(&column.name)).collect();
-    let names = columns.join(", ");
-    let what = format!(
-        "table {:?} does not allow NULL in {names}, but the source does: a row with NULL there stops the pipeline",
-        target.name
-    );
-    let drop: Vec<String> = columns.iter().map(|column| format!("alter column {column} drop not null")).collect();
-    let advice = format!("alter table {} {}", target.sql, drop.join(", "));
-    (!columns.is_empty()).then(|| Finding::warning(what, advice))
-}
-
-/// Returns an error finding if the table has a unique index besides its key. Such a table needs all changes in order,
-/// but a source with several partitions (a topic) orders them only per key. If a unique value moves from row A to row
-/// B, the change of B could arrive first and violate the index.
-fn needs_total_order(shape: &Shape) -> Option<Finding> {
-    let constraints = shape.constraints.iter().filter(|one| one.kind != 'c').map(|one| &one.name);
-    let indexes = shape.indexes.iter().filter(|one| one.unique).map(|one| &one.name);
-    let name = constraints.chain(indexes).find(|name| **name != shape.key_index)?;
-    let what =
-        format!("table {:?} has the unique index {name:?}, which needs all its changes in order", shape.full_name());
-    let advice = "capture it into a topic with `partitions: 1`, or drop the index and restart the capture";
-    Some(Finding::error(what, advice))
-}
-
 /// Finds everything that [`prepare`] would refuse, and differences that only deserve a warning. Changes nothing.
 ///
 /// # Errors
@@ -200,115 +170,12 @@ pub(crate) async fn refusals(
     tables: &[Arc<Table>],
     load: bool,
 ) -> Result<Vec<Finding>> {
-    let mut survey = Survey::default();
-    for table in tables.iter().filter(|table| !table.is_pseudo()) {
-        match survey.check_table(session, destination, &Shape::of(table)?, load, Mode::Report).await {
-            Err(error) if matches!(error.fault(), Fault::Config | Fault::Refused) => {
-                survey.findings.push(Finding::of_error(&error))
-            }
-            checked => checked?,
-        }
-    }
+    let mut survey = Survey::of(session, destination, &shapes(tables)?, Next::of(load), true).await?;
     survey.findings.extend(match destination.schema().filter(|_| !survey.missing.is_empty()) {
         Some(schema) => Box::pin(schema.preflight(session, &shapes(tables)?)).await?,
         None => dry_run(session, &survey.missing).await?,
     });
     Ok(survey.findings)
-}
-
-/// What to do if the destination lacks a new column of the source's table: add the column, or only report it.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Mode {
-    AddColumns,
-    Report,
-}
-
-/// The differences between the destination's tables and the source's.
-#[derive(Default)]
-struct Survey {
-    /// Tables to create.
-    missing: Vec<Arc<Shape>>,
-    /// Findings about tables that cannot take the source's rows, or may refuse some of them.
-    findings: Vec<Finding>,
-}
-
-impl Survey {
-    async fn add_missing(&mut self, session: &Session, destination: &Destination, shape: &Arc<Shape>) -> Result<()> {
-        if destination.is_schema_manual {
-            let advice = "with `schema: manual`, create it there: `pg_dump --schema-only --no-publications SOURCE`";
-            self.findings.push(Finding::error(format!("table {:?} does not exist", shape.full_name()), advice));
-        } else {
-            self.missing.push(names::free(session, Arc::clone(shape)).await?);
-        }
-        Ok(())
-    }
-
-    async fn check_table(
-        &mut self,
-        session: &Session,
-        destination: &Destination,
-        shape: &Arc<Shape>,
-        load: bool,
-        mode: Mode,
-    ) -> Result<()> {
-        const ALTER: &str =
-            "alter the table to match the source, or drop the table if it is empty: driftless creates it again";
-        self.findings.extend(needs_total_order(shape).filter(|_| destination.has_siblings));
-        let Some(mut target) = Target::find(session, &shape.schema, &shape.name).await? else {
-            return self.add_missing(session, destination, shape).await;
-        };
-        if mode == Mode::Report {
-            self.findings.extend(stricter_not_null(&target, shape));
-            self.findings.extend(indexes::differences(session, &target, shape).await?);
-        }
-        // Look for columns that the source has renamed while driftless was stopped.
-        let before = destination.fitted(&target.name);
-        if let Some(why) = renamed(&target, shape, before.as_deref()).filter(|_| !load) {
-            match mode {
-                Mode::Report => self.findings.push(Finding::error(why, "")),
-                // Only warn: the pipeline may first bring older rows, which fit the destination's table.
-                Mode::AddColumns => {
-                    tracing::warn!(
-                        "the pipeline will stop when it reaches a schema change that driftless cannot replicate: {why}"
-                    )
-                }
-            }
-            return Ok(());
-        }
-        if !load && mode == Mode::Report && !additions(destination, &target, shape)?.is_empty() {
-            return Ok(());
-        }
-        if !load && mode == Mode::AddColumns && widen(session, destination, &target, shape).await? {
-            target = Target::find(session, &shape.schema, &shape.name).await?.unwrap_or(target);
-            destination.tables_changed();
-        }
-        let mut misfits = target.misfits(shape, &[]);
-        let ordinary = not_generated(&target, shape);
-        if load {
-            misfits.extend(ordinary);
-        } else if !ordinary.is_empty() {
-            // A pipeline continues without the values of generated columns. `verify` counts the rows that differ in
-            // them.
-            let what = format!("the destination's table {:?} {}", target.name, ordinary.join(", "));
-            match mode {
-                Mode::Report => self
-                    .findings
-                    .push(Finding::warning(what, "make each such column a generated column in the destination too")),
-                Mode::AddColumns => tracing::error!("{what}"),
-            }
-        }
-        let key: Vec<&str> = shape.key.iter().map(|&column| shape.columns[column].name.as_str()).collect();
-        if !target.has_key(&key) && is_settled(session, shape).await? {
-            misfits.push(format!("has no unique index on ({})", key.join(", ")));
-        }
-        if misfits.is_empty() {
-            destination.record_fit(shape);
-        } else {
-            let what = format!("table {:?} {}", target.name, misfits.join(", "));
-            self.findings.push(Finding::error(what, ALTER));
-        }
-        Ok(())
-    }
 }
 
 /// Joins findings into one sentence. If neighbouring findings have the same advice, the sentence gives it once.
@@ -341,17 +208,6 @@ async fn create_table(session: &Session, shape: &Shape, load: bool) -> Result<()
     Ok(())
 }
 
-/// Returns false if driftless created the table and has not built its keys yet; otherwise true.
-async fn is_settled(session: &Session, shape: &Shape) -> Result<bool> {
-    let text = "select settled from driftless.made_table where name = $1";
-    match session.client.query_opt_scalar(text, &[&shape.full_name()]).await {
-        Ok(settled) => Ok(settled.unwrap_or(true)),
-        // No pipeline was ever claimed in this database.
-        Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Ok(true),
-        Err(error) => Err(translate(&error, "look up which tables of the destination driftless created")),
-    }
-}
-
 /// Builds the keys and indexes that [`prepare`] left for later: see [`driftless_core::sink::Sink::settle`].
 pub(crate) async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> Result<()> {
     if destination.layout == Layout::Cluster {
@@ -373,7 +229,10 @@ pub(crate) async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> 
             continue;
         }
         let shape = names::free(&session, shape).await?;
-        let broken = |error| translate(&error, format!("build keys and indexes of table {:?}", shape.full_name()));
+        let broken = |error| {
+            translate(&error, format!("build keys and indexes of table {:?}", shape.full_name()))
+                .in_tables([shape.full_name()])
+        };
         let (mut refused, table_sql) = (Vec::new(), ddl::qualified(&shape.schema, &shape.name));
         for statement in ddl::after_load(&shape).into_iter().chain([format!("analyze {table_sql}")]) {
             if let Err(error) = locks::run_exclusive(&session, destination, &table_sql, &statement).await {

@@ -48,7 +48,9 @@ pub(crate) async fn claim(destination: &Arc<Destination>, claim: &Claim) -> Resu
     if !destination.has_secrets
         && let Some(found) = check_sink::superuser(&session.client).await?
     {
-        tracing::warn!(fix = found.advice, "at the destination, {}", found.what);
+        destination
+            .superuser_warning
+            .call_once(|| tracing::warn!(fix = found.advice, "at the destination, {}", found.what));
     }
     let lane = PgLane::new(destination, claim, foreign, session, &record);
     Ok((record, lane))

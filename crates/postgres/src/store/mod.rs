@@ -189,7 +189,8 @@ impl PgStore {
         client.give_back();
         let mut plans = self.plans.lock();
         let mut loaded = Vec::with_capacity(shapes.len());
-        for shape in shapes {
+        // No row of the source can be found in a table that lacks a column of its key.
+        for shape in shapes.into_iter().filter(|shape| !shape.key.is_empty()) {
             loaded.push(match plans.get(&shape.table().name) {
                 Some(known) if known.shape == shape => Arc::clone(known),
                 _ => Arc::new(Plan::new(shape)?),

@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use driftless_core::error::{Error, Fault};
+use driftless_core::error::Error;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
@@ -43,7 +43,7 @@ struct LinkState {
     /// Whether the server could not decode an open transaction, see [`Link::set_decode_failed`].
     decode_failed: bool,
     /// Why the [`watch`](super::watch) ended the stream.
-    abort_reason: Option<(Fault, String)>,
+    abort_reason: Option<Error>,
     /// The position up to which the server may forget everything.
     released: Lsn,
     /// The highest position that `Source::head` has returned. A caller may be waiting until the tail gets there.
@@ -227,10 +227,10 @@ impl Link {
     // The watch's side.
 
     /// Ends the stream: the receiver closes the connection, and the tail reports the reason.
-    pub(super) fn abort(&self, fault: Fault, why: &str) {
+    pub(super) fn abort(&self, why: Error) {
         let mut state = self.state();
         state.close_requested = true;
-        state.abort_reason.get_or_insert_with(|| (fault, why.to_owned()));
+        state.abort_reason.get_or_insert(why);
         drop(state);
         self.for_receiver.notify_one();
         self.for_aborted.notify_waiters();
@@ -241,9 +241,8 @@ impl Link {
         loop {
             let mut notified = std::pin::pin!(self.for_aborted.notified());
             notified.as_mut().enable();
-            let abort_reason = self.state().abort_reason.clone();
-            if let Some((fault, why)) = abort_reason {
-                return Error::new(fault, why);
+            if let Some(why) = &self.state().abort_reason {
+                return Error::new(why.fault(), why.to_string()).in_tables(why.tables());
             }
             notified.await;
         }

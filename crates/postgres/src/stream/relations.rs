@@ -4,14 +4,12 @@
 //! table, but only as it is now. Invariant: a body (an encoded row) has the columns of its table's shape. The stream
 //! handles a change of the table as follows:
 //! - A new column is replicated.
-//! - A changed key stops the stream with an error. The sink still uses the old key, and could overwrite one row with
-//!   another. A column that was dropped, renamed or given another type also stops the stream.
 //! - A table that was dropped, or has lost its key, leaves the stream; the others continue.
-//! - A renamed table causes a gap, which a resync corrects. A column whose values the stream lacks also causes a gap.
+//! - Another name or key, and any other change of a column, is a gap of this table: the error blames it alone.
 //!
-//! This module does not see schema changes made while driftless was stopped. At the next start, `Sink::prepare`
-//! compares the destination's tables with the source's.
+//! This module does not see schema changes made while driftless was stopped; [`crate::fingerprint`] shows those.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault, Result};
@@ -72,14 +70,23 @@ impl Followed {
     }
 }
 
-/// The tables that this stream has described, by oid; `None` for a table that is not replicated.
+/// The tables of a stream.
 #[derive(Default)]
-pub(super) struct Relations(HashMap<u32, Option<Followed>, foldhash::fast::RandomState>);
+pub(super) struct Relations {
+    /// Those that it has described, by oid; `None` for a table that is left out.
+    known: HashMap<u32, Option<Followed>, foldhash::fast::RandomState>,
+    /// The names of those that it must leave out.
+    stale: BTreeSet<String>,
+}
 
 impl Relations {
+    pub(super) fn without<'n>(stale: impl Iterator<Item = &'n str>) -> Self {
+        Self { stale: stale.map(str::to_owned).collect(), ..Self::default() }
+    }
+
     #[inline]
     pub(super) fn get(&self, oid: u32) -> Result<Option<&Followed>> {
-        match self.0.get(&oid) {
+        match self.known.get(&oid) {
             Some(known) => Ok(known.as_ref()),
             None => Err(Error::corrupt(
                 "cannot read the PostgreSQL stream: the server sent a change of a table that it has not described",
@@ -89,12 +96,12 @@ impl Relations {
 
     #[cfg(test)]
     pub(super) fn insert(&mut self, oid: u32, followed: Option<Followed>) {
-        self.0.insert(oid, followed);
+        self.known.insert(oid, followed);
     }
 
     /// Returns the name of the table `oid` for an error message.
     pub(super) fn name(&self, oid: u32) -> String {
-        match self.0.get(&oid) {
+        match self.known.get(&oid) {
             Some(Some(followed)) => format!("table {:?}", followed.shape.full_name()),
             _ => format!("a table (oid {oid})"),
         }
@@ -102,19 +109,25 @@ impl Relations {
 
     /// Processes the stream's description of a table. Fails if the stream cannot follow the table any more.
     pub(super) async fn describe(&mut self, relation: &Relation<'_>, definitions: &dyn Definitions) -> Result<()> {
-        let before = self.0.get(&relation.oid).and_then(Option::as_ref);
-        let (schema, table) = name_at_the_sink(relation, before, definitions).await?;
-        if !definitions.is_replicated(&schema, &table) {
-            self.0.insert(relation.oid, None);
+        let before = self.known.get(&relation.oid).and_then(Option::as_ref);
+        // The description may be from before a rename. The sink knows the name that the table had at the stream's start.
+        let logged = (if relation.schema.is_empty() { "pg_catalog" } else { relation.schema }, relation.name);
+        let known = definitions.shape_at_open(relation.oid).or_else(|| before.map(|before| &before.shape));
+        let (schema, table) = known.map_or(logged, |known| (&known.schema, &known.name));
+        let (is_renamed, name) = ((schema, table) != logged, name::text(schema, table));
+        let (schema, table) = (schema.to_owned(), table.to_owned());
+        if !definitions.is_replicated(&schema, &table) || self.stale.contains(&name) {
+            self.known.insert(relation.oid, None);
             return Ok(());
         }
-        let name = name::text(&schema, &table);
-        let named = |error: Error| error.during(format!("follow table {name:?}"));
+        let named = |error: Error| error.during(format!("follow table {name:?}")).in_tables([&name]);
+        if is_renamed && let Some(now) = current_name(relation.oid, definitions).await?.filter(|now| *now != name) {
+            return Err(named(altered(&format!("it was renamed to {now:?}")).in_tables([now])));
+        }
         if !has_replica_identity(relation) {
             return self.leave_out(relation.oid, definitions).await.map_err(named);
         }
         if let Some(before) = before {
-            refuse_missing_values(&before.shape, relation, definitions).await.map_err(named)?;
             refuse_altered(&before.shape, relation).map_err(named)?;
         }
         let same = before.is_some_and(|before| before.shape.columns.len() == relation.columns().count());
@@ -155,7 +168,7 @@ impl Relations {
         if text.is_some() {
             catalog::set_form(&mut shape, true);
         }
-        self.0.insert(relation.oid, Some(Followed::new(shape, text)));
+        self.known.insert(relation.oid, Some(Followed::new(shape, text)));
         Ok(())
     }
 
@@ -164,12 +177,12 @@ impl Relations {
     /// # Errors
     /// PositionLost if it may have been a partition: its rows arrive under another name, and nothing removes them.
     fn skip_dropped(&mut self, oid: u32, name: &str) -> Result<()> {
-        if self.0.values().flatten().any(|followed| followed.shape.partition_key.is_some()) {
-            return Err(Error::position_lost(
-                "it was dropped at the source; driftless resyncs the replica automatically",
-            ));
+        let roots = self.known.values().flatten().filter(|followed| followed.shape.partition_key.is_some());
+        let roots: Vec<_> = roots.map(|followed| &followed.table.name).collect();
+        if !roots.is_empty() {
+            return Err(altered("it was dropped").in_tables(roots));
         }
-        if self.0.insert(oid, None).is_none() {
+        if self.known.insert(oid, None).is_none() {
             tracing::warn!(
                 table = name,
                 "the source has dropped this table; it stays at the destination until you drop it"
@@ -181,78 +194,33 @@ impl Relations {
     /// Stops following a table that has lost its key. When the table has a key again, a resync copies it again.
     async fn leave_out(&mut self, oid: u32, definitions: &dyn Definitions) -> Result<()> {
         definitions.withdraw(oid).await?;
-        self.0.insert(oid, None);
+        self.known.insert(oid, None);
         Ok(())
     }
 }
 
-/// Returns the table `oid` as it is now; `None` if it no longer exists or can no longer be replicated.
-async fn current_shape(oid: u32, definitions: &dyn Definitions) -> Result<Option<Shape>> {
-    definitions.shape(oid).await.or_else(|error| if error.fault() == Fault::Config { Ok(None) } else { Err(error) })
-}
-
-/// Returns the schema and name under which the sink knows a table. That is the name that the table had at the source
-/// when the stream was opened. `relation` may have an older name, if it describes changes from before a rename.
-///
-/// # Errors
-/// PositionLost if the table was renamed since the stream was opened.
-async fn name_at_the_sink(
-    relation: &Relation<'_>,
-    before: Option<&Followed>,
-    definitions: &dyn Definitions,
-) -> Result<(String, String)> {
-    let schema = if relation.schema.is_empty() { "pg_catalog" } else { relation.schema };
-    let known = definitions.shape_at_open(relation.oid).or_else(|| before.map(|before| &before.shape));
-    let Some(known) = known.filter(|known| (&*known.schema, &*known.name) != (schema, relation.name)) else {
-        return Ok((schema.to_owned(), relation.name.to_owned()));
-    };
-    let now = current_shape(relation.oid, definitions).await?;
-    if now.is_some_and(|now| now.full_name() != known.full_name()) {
-        return Err(Error::position_lost(format!(
-            "cannot follow table {:?}: it was renamed to {:?} at the source; driftless copies it again under the \
-             new name",
-            known.full_name(),
-            name::text(schema, relation.name)
-        )));
+/// Returns the name that the table `oid` has now; `None` if it no longer exists or can no longer be replicated.
+async fn current_name(oid: u32, definitions: &dyn Definitions) -> Result<Option<String>> {
+    match definitions.shape(oid).await {
+        Err(error) if error.fault() == Fault::Config => Ok(None),
+        now => Ok(now?.map(|now| now.full_name())),
     }
-    Ok((known.schema.clone(), known.name.clone()))
 }
 
-/// Fails if the stream's description of a table omits a column that the source still has, or lists it out of order.
-/// Possible causes: the publication leaves the column out, the column was dropped and added again, or two columns have
-/// swapped names.
-async fn refuse_missing_values(before: &Shape, relation: &Relation<'_>, definitions: &dyn Definitions) -> Result<()> {
-    let mut rest = relation.columns();
-    let Some(column) = before.columns.iter().find(|column| !rest.any(|now| now.name == column.name)) else {
-        return Ok(());
-    };
-    let now = current_shape(relation.oid, definitions).await?;
-    if now.is_none_or(|now| now.column(&column.name).is_none()) {
-        return Ok(());
-    }
-    Err(Error::position_lost(format!(
-        "its column {:?} was altered or left out of the publication at the source, so the stream lacks some of the \
-         column's values; driftless resyncs the replica automatically",
-        column.name
-    )))
+fn altered(what: &str) -> Error {
+    Error::position_lost(format!("{what} at the source; a resync follows"))
 }
 
-const ADVICE: &str = "make the same change at the destination, then start again";
-
-/// Fails if the table's columns or key were changed in a way that an operator must repeat at the destination.
+/// Fails if the table has changed in any other way than by new columns.
 fn refuse_altered(before: &Shape, relation: &Relation<'_>) -> Result<()> {
     // New columns come last, or anywhere if the publication has a column list. The older columns keep their order.
     let mut rest = relation.columns();
     for column in &before.columns {
         let Some(now) = rest.find(|now| now.name == column.name) else {
-            return Err(Error::config(format!(
-                "its column {:?} was dropped, renamed or made a generated column at the source; {ADVICE}",
-                column.name
-            )));
+            return Err(altered(&format!("its column {:?} was dropped, renamed or unpublished", column.name)));
         };
         if (now.type_oid, now.typmod) != (column.type_oid, column.typmod) {
-            let what = format!("the type of its column {:?} was changed at the source; {ADVICE}", column.name);
-            return Err(Error::config(what));
+            return Err(altered(&format!("the type of its column {:?} was changed", column.name)));
         }
     }
     match is_keyed_by(before, relation) {
@@ -279,7 +247,7 @@ fn key(shape: &Shape) -> Vec<&str> {
 }
 
 fn key_changed(now: &[&str]) -> Error {
-    Error::config(format!("the table's key was changed to ({}) at the source; {ADVICE}", now.join(", ")))
+    altered(&format!("the table's key was changed to ({})", now.join(", ")))
 }
 
 /// Returns the definition of `column` at the stream's current position.
@@ -312,11 +280,7 @@ fn with_columns(mut now: Shape, columns: Vec<Column>, relation: &Relation<'_>) -
     let index_of = |name: &&str| columns.iter().position(|column| column.name == *name);
     let indexes = key(&now).iter().map(index_of).collect::<Option<Vec<_>>>().filter(|_| is_keyed_by(&now, relation));
     // The next changes were logged with the old key, but the destination already identifies rows by the new one.
-    let Some(indexes) = indexes else {
-        return Err(Error::position_lost(
-            "the table's key was changed at the source; driftless resyncs the replica automatically",
-        ));
-    };
+    let indexes = indexes.ok_or_else(|| key_changed(&key(&now)))?;
     (now.key, now.columns) = (indexes, columns);
     Ok(now)
 }

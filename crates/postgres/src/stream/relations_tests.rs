@@ -114,7 +114,7 @@ async fn stream_behind_the_catalog_uses_the_old_table_shape() {
 }
 
 #[tokio::test]
-async fn unsupported_table_change_stops_with_the_table_name() {
+async fn other_changes_are_a_gap_of_their_table() {
     let before = relation("public", "t", b'd', "*a:1 b:2 c:3");
     // When the stream reaches this point, the catalog no longer has `b`.
     let now = catalog("*a:1 c:3");
@@ -128,7 +128,8 @@ async fn unsupported_table_change_stops_with_the_table_name() {
         let mut relations = Relations::default();
         describe(&mut relations, &before, &now).await.unwrap();
         let error = describe(&mut relations, &after, &now).await.unwrap_err();
-        assert_eq!(error.fault(), Fault::Config);
+        assert_eq!((error.fault(), error.tables()), (Fault::PositionLost, &["public.t".to_owned()][..]));
+        describe(&mut Relations::without(["public.t"].into_iter()), &after, &now).await.unwrap();
         assert!(error.to_string().contains(why) && error.to_string().contains("table \"public."), "{error}");
     }
 }
@@ -198,7 +199,7 @@ async fn changed_key_stops_the_stream_even_with_full_replica_identity() {
         describe(&mut Relations::default(), &whole, &opened).await.unwrap_err(),
         describe(&mut Relations::default(), &keyed, &opened).await.unwrap_err(),
     ] {
-        assert_eq!(error.fault(), Fault::Config, "{error}");
+        assert_eq!(error.fault(), Fault::PositionLost, "{error}");
         assert!(error.to_string().contains("the table's key was changed to (a, b)"), "{error}");
     }
     let opened = Catalog(before.0.clone(), before.0.clone());

@@ -108,7 +108,7 @@ impl PostgresSource {
         let found = catalog::find(&client, &Scope::of(&self.options)?, Need::Tail).await?;
         let mut tables: Tables = if again && self.options.layout == Layout::Raw {
             let publication = (&*self.options.publication(), self.options.manage_publication);
-            table_changes::pinnable(&client, publication, &found).await?
+            table_changes::pinnable(&client, publication, &found, &self.watch.stale()).await?
         } else {
             table_changes::states(&found.all()?)
         };
@@ -147,7 +147,7 @@ impl PostgresSource {
         };
         let (server, catalog) = tokio::join!(Box::pin(server), Box::pin(catalog));
         let ((conn, identity, ancestors, standbys, timeout), (client, found)) = (server?, catalog?);
-        self.watch.admit(&client, &found).await?;
+        self.watch.admit(&client, &found, from).await?;
         // `admit` has reported the tables that cannot be followed. The stream follows the others.
         let tables = match self.options.layout {
             Layout::Raw => found.tables,
@@ -189,9 +189,9 @@ impl PostgresSource {
         }
         let publication = (self.options.publication(), self.options.manage_publication);
         let definitions = Arc::new(Catalog::new(self.feed.clone(), client, scope, publication, binary, tables));
-        let (position, state_dir) = (from.get(&partition).clone(), self.options.state_dir.clone());
+        let state_dir = self.options.state_dir.clone();
         let sequences_every = (self.options.layout == Layout::Raw).then_some(self.options.timing.periods.sequences);
-        PostgresTail::new(link, partition, &position, pool.clone(), definitions, sequences_every, state_dir)
+        PostgresTail::new(link, partition, from, pool.clone(), definitions, sequences_every, state_dir)
     }
 
     async fn withdraw_keyless(&self, client: &Client) -> Result<()> {
@@ -237,6 +237,10 @@ impl Source for PostgresSource {
 
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
         Box::pin(async move { Ok(Box::new(self.open(from, pool).await?) as Box<dyn Tail>) })
+    }
+
+    fn unfollowed(&self) -> Vec<String> {
+        self.watch.unfollowed()
     }
 
     fn problem(&self) -> Option<String> {

@@ -49,12 +49,14 @@ pub(super) struct Differences {
     /// Tables whose copy may be incomplete. Such a table was removed from the publication, was altered, or was
     /// published by hand and never copied.
     pub(super) incomplete: Vec<TableName>,
+    /// Whether the publication is gone.
+    is_unpublished: bool,
     /// Renamed tables: the old name, then the new one.
     pub(super) renamed: Vec<(TableName, TableName)>,
     /// Tables that the next pin adds.
     pub(super) added: Vec<TableName>,
-    /// The number of tables for which an operator must act.
-    pub(super) blocked: usize,
+    /// The tables for which an operator must act.
+    pub(super) blocked: Vec<String>,
     /// A message for the operator: why the `blocked` tables are not replicated, and which statements to run.
     pub(super) why: String,
     /// Tables that are in the stream and can no longer be replicated.
@@ -98,7 +100,7 @@ pub(super) async fn diff(
 ) -> Result<Differences> {
     let Some(facts) = Facts::read(client, publication, found).await? else {
         // The publication is gone. From version 18 on, the server does not report that: it only sends no more changes.
-        return Ok(Differences { incomplete: states(&found.tables).into_keys().collect(), ..Differences::default() });
+        return Ok(Differences { is_unpublished: true, ..Differences::default() });
     };
     let known = known.get_or_insert_with(|| facts.published());
     let diff = facts.compare(known);
@@ -113,10 +115,17 @@ pub(super) async fn diff(
 /// Returns the tables that a new pin of a stream can include. Leaves out tables for which an operator must act first.
 ///
 /// # Errors
-/// Refused if a published table can no longer be replicated.
-pub(super) async fn pinnable(client: &Client, publication: (&str, bool), found: &Found) -> Result<Tables> {
+/// Refused if a published table can no longer be replicated, unless it is known to be `stale`.
+pub(super) async fn pinnable(
+    client: &Client,
+    publication: (&str, bool),
+    found: &Found,
+    stale: &BTreeSet<String>,
+) -> Result<Tables> {
     let Some(mut facts) = Facts::read(client, publication, found).await? else { return Ok(states(&found.tables)) };
-    refuse(&facts.compare(&Tables::new()).unreplicable)?;
+    let mut diff = facts.compare(&Tables::new());
+    diff.leave_out(stale);
+    refuse(&diff.unreplicable)?;
     let blocked = facts.blocked();
     // If all tables are blocked, return them all: publishing them fails, and the error tells the operator what to do.
     if blocked.len() < facts.found.len() {
@@ -137,7 +146,8 @@ pub(super) fn refuse(lost: &[Refusal]) -> Result<()> {
         "cannot follow PostgreSQL: these tables can no longer be replicated: {}; fix these tables, or leave them out: \
          add \"!schema.table\" to `tables`",
         lost.iter().map(|refusal| format!("{}: {}", refusal.table, refusal.why)).collect::<Vec<_>>().join("; ")
-    )))
+    ))
+    .in_tables(lost.iter().map(|refusal| &refusal.table)))
 }
 
 impl<'a> Facts<'a> {
@@ -223,9 +233,15 @@ impl<'a> Facts<'a> {
         }
         Differences {
             incomplete,
+            is_unpublished: false,
             renamed,
             added,
-            blocked: self.refused.len() + blocked.len(),
+            blocked: self
+                .refused
+                .iter()
+                .map(|one| one.table.clone())
+                .chain(blocked.iter().map(TableName::text))
+                .collect(),
             why: why.join("; "),
             unreplicable: self.refused.iter().filter(published).cloned().collect(),
         }
@@ -233,17 +249,23 @@ impl<'a> Facts<'a> {
 }
 
 impl Differences {
-    /// Returns the reason why the stream must end and start again from a new pin; `None` if it can continue.
-    pub(super) fn gap(&self) -> Option<String> {
-        if !self.renamed.is_empty() {
-            let renamed: Vec<_> = self.renamed.iter().map(|(before, now)| format!("{before} is now {now}")).collect();
-            return Some(format!(
-                "cannot follow PostgreSQL: tables were renamed at the source: {}; driftless copies them again under \
-                 the new names. The old tables stay at the destination: drop those that the source no longer has",
-                renamed.join(", ")
-            ));
-        }
+    /// Forgets the differences of tables that the stream leaves out anyway.
+    pub(super) fn leave_out(&mut self, stale: &BTreeSet<String>) {
+        let is_followed = |table: &TableName| !stale.contains(&table.text());
+        self.incomplete.retain(is_followed);
+        self.added.retain(is_followed);
+        self.renamed.retain(|(_, now)| is_followed(now));
+        self.unreplicable.retain(|refusal| !stale.contains(&refusal.table));
+    }
+
+    /// Returns why the stream must end, with the tables that need a resync; `None` if it can continue.
+    pub(super) fn gap(&self) -> Option<Error> {
+        let renamed: Vec<_> = self.renamed.iter().map(|(before, now)| format!("{before} is now {now}")).collect();
         let what = match (&self.incomplete[..], &self.added[..]) {
+            _ if self.is_unpublished => "the publication is gone; a resync follows".to_owned(),
+            _ if !renamed.is_empty() => {
+                format!("tables were renamed at the source: {}; a resync follows", renamed.join(", "))
+            }
             ([], []) => return None,
             ([], added) => format!(
                 "new tables of the source match `tables`: {}; driftless publishes them, and a resync copies them",
@@ -251,18 +273,19 @@ impl Differences {
             ),
             (incomplete, ..) => format!(
                 "the stream lacks row changes of {}, because the table, its partitions or the publication were altered; \
-                 driftless resyncs the replica automatically",
+                 a resync follows",
                 list(incomplete.iter())
             ),
         };
-        Some(format!("cannot follow PostgreSQL: {what}"))
+        let tables = self.renamed.iter().map(|(_, now)| now).chain(&self.incomplete).chain(&self.added);
+        Some(Error::position_lost(format!("cannot follow PostgreSQL: {what}")).in_tables(tables.map(TableName::text)))
     }
 
     /// Postpones the copy of new tables: only reports them, and lets the stream continue. Copying them needs a new pin.
     /// That pin would wait for all open transactions, and replication of all tables would pause meanwhile.
     pub(super) fn postpone(&mut self) {
         let added = std::mem::take(&mut self.added);
-        self.blocked += added.len();
+        self.blocked.extend(added.iter().map(TableName::text));
         let sep = if self.why.is_empty() { "" } else { "; " };
         self.why += &format!(
             "{sep}{}: not copied yet; driftless copies new tables when the source's currently open transactions have \
@@ -327,7 +350,7 @@ mod tests {
         let diff = Facts { found: found.into(), ..facts(&[], &["old"]) }.compare(&tables(&["a"]));
         let renamed = vec![(TableName::new("public", "a"), TableName::new("public", "old"))];
         assert_eq!((&diff.incomplete, &diff.renamed), (&listed(&["a"]), &renamed));
-        assert!(diff.gap().unwrap().contains("\"public\".\"a\" is now \"public\".\"old\""));
+        assert!(diff.gap().unwrap().to_string().contains("\"public\".\"a\" is now \"public\".\"old\""));
     }
 
     #[test]
@@ -358,7 +381,7 @@ mod tests {
         let partly = Facts { state: PublicationState { complete: false, ..published(&["a"]) }, ..facts(&["a"], &[]) };
         assert_eq!(partly.compare(&known), incomplete(&["a"]), "the publication leaves out some kinds of changes");
         let unmanaged = Facts { manage: false, ..facts(&["a"], &[]) }.compare(&known);
-        assert_eq!((unmanaged.incomplete, unmanaged.blocked), (listed(&["a"]), 1), "an operator must add the table");
+        assert_eq!((unmanaged.incomplete, unmanaged.blocked), (listed(&["a"]), vec!["public.a".to_owned()]));
         assert_eq!(facts(&[], &["a"]).compare(&known), Differences::default(), "a dropped table needs no action");
         let b = TableName::new("public", "b");
         let stray = BTreeMap::from([(b.clone(), vec![TableName::new("public", "b1")])]);
@@ -390,7 +413,10 @@ mod tests {
         ] {
             let diff = facts.compare(&known);
             assert_eq!(diff.added, added(new).added, "{what}");
-            assert!(diff.blocked == 1 && diff.why.ends_with(says) && diff.unreplicable.is_empty(), "{what}: {diff:?}");
+            assert!(
+                diff.blocked.len() == 1 && diff.why.ends_with(says) && diff.unreplicable.is_empty(),
+                "{what}: {diff:?}"
+            );
         }
         let lost = Facts { refused: &refusal, ..facts(&["a"], &["a", "c"]) }.compare(&known);
         assert_eq!(

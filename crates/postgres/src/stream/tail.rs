@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Checkpoint, PartitionId, Position};
+use driftless_core::model::{Batch, Checkpoint, PartitionId};
 use driftless_core::pool::Pool;
 use driftless_core::source::{Fut, Tail};
 use hashbrown::HashMap;
@@ -85,7 +85,7 @@ impl PostgresTail {
     pub(super) fn new(
         link: Arc<Link>,
         partition: PartitionId,
-        from: &Position,
+        from: &Checkpoint,
         pool: Pool,
         definitions: Arc<dyn Definitions>,
         sequences_every: Option<Duration>,
@@ -95,12 +95,12 @@ impl PostgresTail {
         let reader = sequences_every.map(|every| spawn_reader(Arc::clone(&definitions), Arc::clone(&sequences), every));
         Ok(Self {
             link,
-            assembler: Assembler::new(partition.clone(), from)?,
+            assembler: Assembler::new(partition.clone(), from.get(&partition))?,
             partition,
             pool,
             definitions,
             state_dir,
-            relations: Relations::default(),
+            relations: Relations::without(from.stale_tables()),
             batch: None,
             frames: Vec::new(),
             read: 0,

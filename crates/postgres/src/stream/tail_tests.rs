@@ -40,7 +40,7 @@ fn tail(link: &Arc<Link>, state_dir: &std::path::Path) -> PostgresTail {
     let shape = Shape { schema: "public".into(), name: "t".into(), columns, key: vec![0], ..Shape::default() };
     let (partition, pool, catalog) = (PartitionId::new("pg"), Pool::new(4, 1 << 20), Arc::new(One(shape)));
     let (link, state_dir) = (Arc::clone(link), state_dir.to_owned());
-    PostgresTail::new(link, partition, &Position::Start, pool, catalog, None, state_dir).unwrap()
+    PostgresTail::new(link, partition, &Checkpoint::default(), pool, catalog, None, state_dir).unwrap()
 }
 
 /// Builds a message of the output plugin as the connection carries it.

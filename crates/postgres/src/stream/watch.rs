@@ -15,11 +15,13 @@
 //!
 //! Invariant: losing the session is never fatal.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::Checkpoint;
 use driftless_core::telemetry::names;
 use metrics::gauge;
 use parking_lot::Mutex;
@@ -101,6 +103,10 @@ struct SlotWatchState {
     link: Mutex<Option<Arc<Link>>>,
     /// The tables of the last pin.
     known: tokio::sync::Mutex<Option<Tables>>,
+    /// The tables that the last tail leaves out.
+    stale: Mutex<BTreeSet<String>>,
+    /// See [`Differences::blocked`].
+    unfollowed: Mutex<Vec<String>>,
     /// A transaction ID. The pin that adds a new table is postponed until all transactions with a lower ID have ended.
     awaited: Mutex<Option<i64>>,
     /// A problem that an operator must solve.
@@ -112,9 +118,19 @@ struct SlotWatchState {
 impl Watch {
     /// Creates a watch that has not started.
     pub(super) fn new(options: &Options, scope: Scope, feed: Endpoint) -> Self {
-        let (link, known, awaited, problem, is_half_full) = Default::default();
-        let shared =
-            SlotWatchState { options: options.clone(), scope, feed, link, known, awaited, problem, is_half_full };
+        let (link, known, stale, unfollowed, awaited, problem, is_half_full) = Default::default();
+        let shared = SlotWatchState {
+            options: options.clone(),
+            scope,
+            feed,
+            link,
+            known,
+            stale,
+            unfollowed,
+            awaited,
+            problem,
+            is_half_full,
+        };
         Self { shared: Arc::new(shared), task: Mutex::default() }
     }
 
@@ -150,10 +166,24 @@ impl Watch {
 
     /// Fails if a stream that is opened now would lack changes or tables, or if one of its tables can no longer be
     /// replicated.
-    pub(super) async fn admit(&self, client: &Client, found: &Found) -> Result<()> {
+    pub(super) async fn admit(&self, client: &Client, found: &Found, from: &Checkpoint) -> Result<()> {
+        let mut known = self.shared.known.lock().await;
+        let before =
+            std::mem::replace(&mut *self.shared.stale.lock(), from.stale_tables().map(str::to_owned).collect());
+        // Tables come back as they are now. Up to here the engine's stamps vouch for all, as in a new process.
+        known.take_if(|_| !before.is_empty());
+        drop(known);
         let diff = self.shared.compare_tables(client, found).await?;
         table_changes::refuse(&diff.unreplicable)?;
-        diff.gap().map_or(Ok(()), |why| Err(Error::position_lost(why)))
+        diff.gap().map_or(Ok(()), Err)
+    }
+
+    pub(super) fn unfollowed(&self) -> Vec<String> {
+        self.shared.unfollowed.lock().clone()
+    }
+
+    pub(super) fn stale(&self) -> BTreeSet<String> {
+        self.shared.stale.lock().clone()
     }
 
     /// Returns the problem that an operator must solve, if there is one.
@@ -284,7 +314,7 @@ impl SlotWatchState {
             found => found?,
         };
         if let (Some(why), Some(link)) = (self.compare_tables(client, &found).await?.gap(), link) {
-            link.abort(Fault::PositionLost, &why);
+            link.abort(why);
         }
         Ok(())
     }
@@ -366,7 +396,7 @@ impl SlotWatchState {
     fn end(&self, fault: Fault, why: &str) {
         let link = self.link.lock().clone();
         if let Some(link) = link {
-            link.abort(fault, why);
+            link.abort(Error::new(fault, why));
         }
     }
 
@@ -380,7 +410,9 @@ impl SlotWatchState {
             known.get_or_insert_with(|| table_changes::states(&found.tables));
         }
         let mut diff = table_changes::diff(client, (&publication, manage), found, &mut known).await?;
+        diff.leave_out(&self.stale.lock());
         drop(known);
+        self.unfollowed.lock().clone_from(&diff.blocked);
         let has_gap = !(diff.incomplete.is_empty() && diff.renamed.is_empty());
         let can_wait = !has_gap && !diff.added.is_empty();
         if !can_wait {
@@ -388,10 +420,10 @@ impl SlotWatchState {
         } else if !self.may_begin(client).await? {
             diff.postpone();
         }
-        let problem = (diff.blocked > 0).then(|| {
+        let problem = (!diff.blocked.is_empty()).then(|| {
             format!("tables of the source that match `tables` are not replicated, or not completely: {}", diff.why)
         });
-        let unreplicated = diff.blocked + diff.added.len();
+        let unreplicated = diff.blocked.len() + diff.added.len();
         gauge!(names::UNREPLICATED, "pipeline" => self.options.pipeline.clone()).set(unreplicated as f64);
         self.set_problem(problem);
         Ok(diff)

@@ -210,7 +210,10 @@ fn body_values(body: &[u8], columns: &[usize]) -> Result<Vec<Option<Vec<u8>>>> {
 fn both_rows_current(binding: &Binding, constraint: &Constraint) -> Error {
     Error::rejected(format!(
         "cannot write to table {:?} of the destination: two rows of the source violate the constraint or index {:?}, \
-         which only the destination has; drop this constraint or index there, and start again",
-        binding.target.name, constraint.name
+         which only the destination has; run `{}` there",
+        binding.target.name,
+        constraint.name,
+        super::pipeline::unique_removal(&binding.target, &binding.shape.schema, &constraint.name)
     ))
+    .in_tables([&binding.target.name])
 }

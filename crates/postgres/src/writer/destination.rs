@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use driftless_core::error::Result;
 use driftless_core::model::Layout;
 use driftless_core::store::Store;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, Once};
 
 use crate::schema::Schema;
 use crate::shape::Shape;
@@ -29,6 +29,8 @@ pub struct Destination {
     pub memory: usize,
     /// See [`Options::is_schema_manual`].
     pub is_schema_manual: bool,
+    /// Keeps each new claim from warning again.
+    pub superuser_warning: Once,
     schema: Option<Schema>,
     generation: AtomicU64,
     /// For each table, the latest definition from the source that is known to fit the destination's table.
@@ -54,6 +56,7 @@ impl Destination {
             has_secrets: options.has_secrets(),
             memory,
             is_schema_manual,
+            superuser_warning: Once::new(),
             schema,
             generation,
             fitted,

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::ledger::CommitState;
-use driftless_core::model::{Changes, CheckpointEntry, Claim, Commit, LaneRecord, Layout, PartitionId, WalkId};
+use driftless_core::model::CheckpointEntry::{self, Settled, Stale, Walk};
+use driftless_core::model::{Changes, Checkpoint, Claim, Commit, LaneRecord, Layout, WalkId};
 
 use super::apply::Way;
 use super::arrays::{BufferPool, Parameter};
@@ -24,11 +25,6 @@ use super::target::refuse_unlogged;
 use super::{fence, sql, types};
 use crate::conn::Query;
 use crate::conn::translate;
-
-/// Whether a partition of a checkpoint is the mark `Settled`, which means that the copy has become consistent.
-const IS_SETTLED: fn(&PartitionId) -> bool = |p| matches!(CheckpointEntry::of(p), Some(CheckpointEntry::Settled(_)));
-/// Whether a partition of a checkpoint belongs to `clone`, which copies once and follows no changes.
-const IS_CLONE: fn(&PartitionId) -> bool = |p| matches!(WalkId::of(p), Some(WalkId::Clone(_)));
 
 /// Whether a transaction is open with staged changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,11 +52,8 @@ pub(crate) struct PgLane {
     number: u64,
     /// The highest commit number that the engine has passed to this lane.
     highest: u64,
-    /// Whether the copy has become consistent since the last pin. Until then, an existing row that conflicts with an
-    /// incoming row may be outdated, and the writer may remove it.
-    settled: bool,
-    /// Whether `clone` makes this copy, without following changes.
-    cloned: bool,
+    /// The engine's entries that say in which state the copy is: see [`PgLane::is_unsettled`].
+    entries: Checkpoint,
     staged: Staged,
 }
 
@@ -85,8 +78,7 @@ impl PgLane {
             buffers: BufferPool::default(),
             number: record.number,
             highest: record.number,
-            settled: record.checkpoint.iter().any(|(partition, _)| IS_SETTLED(partition)),
-            cloned: record.checkpoint.iter().any(|(partition, _)| IS_CLONE(partition)),
+            entries: record.checkpoint.clone(),
             staged: Staged::Nothing,
         }
     }
@@ -119,16 +111,20 @@ impl PgLane {
         }
     }
 
-    /// Updates `highest`, `settled` and `cloned` from a commit that the lane is about to write.
+    /// Updates `highest` and `entries` from a commit that the lane is about to write.
     fn record_commit(&mut self, commit: &Commit) {
         self.highest = self.highest.max(commit.number);
-        // `upto` sets marks, and `forget` removes them. After a new pin, the copy does not count as consistent until a
-        // commit marks it again.
-        let marked = |was: bool, is: fn(&PartitionId) -> bool| {
-            was && !commit.forget.iter().any(is) || commit.upto.iter().any(|(partition, _)| is(partition))
-        };
-        self.settled = marked(self.settled, IS_SETTLED);
-        self.cloned = marked(self.cloned, IS_CLONE);
+        self.entries.retain(|partition| !commit.forget.contains(partition));
+        self.entries.merge(&commit.upto);
+        self.entries.retain(|partition| {
+            matches!(CheckpointEntry::of(partition), Some(Settled(_) | Stale(_) | Walk(WalkId::Clone(_))))
+        });
+    }
+
+    /// Whether rows of `tables` may be outdated, because the copy or one of these tables is not consistent yet.
+    fn is_unsettled(&self, tables: &[String]) -> bool {
+        !self.entries.entries().any(|(entry, _)| matches!(entry, Settled(_)))
+            || tables.iter().any(|table| self.entries.names(&Stale(table).id()))
     }
 
     fn commit_state(&self, number: u64) -> Result<CommitState> {
@@ -386,7 +382,7 @@ impl PgLane {
     /// `failure`, if no other way is left.
     async fn another_way(&mut self, changes: &Changes, way: Way, failure: Failure) -> Result<Way, Failure> {
         match failure {
-            Failure::Conflict(_) => self.way_after_conflict(way).ok_or(failure),
+            Failure::Conflict(ref error) => self.way_after_conflict(way, error.tables()).ok_or(failure),
             Failure::InvalidValue(_) => {
                 let added = types::add_missing(&self.destination, changes).await.map_err(Failure::Other)?;
                 if added { Ok(way) } else { Err(failure) }
@@ -402,14 +398,14 @@ impl PgLane {
     }
 
     /// Returns the way to try after `way` met a conflict with a unique constraint; `None` if no way is left.
-    fn way_after_conflict(&mut self, way: Way) -> Option<Way> {
+    fn way_after_conflict(&mut self, way: Way, tables: &[String]) -> Option<Way> {
         let copied = self.bindings.record_collision();
         match way {
             Way::Direct if copied => Some(Way::Upsert),
             Way::Direct | Way::Upsert => Some(Way::Replace),
             // driftless may remove an existing row only if it wrote all rows itself. It may do so only until the copy
             // is consistent. After that, such a conflict means that the source has dropped the constraint.
-            Way::Replace if !self.foreign && !self.settled && self.destination.layout == Layout::Raw => {
+            Way::Replace if !self.foreign && self.is_unsettled(tables) && self.destination.layout == Layout::Raw => {
                 Some(Way::MakeRoom)
             }
             Way::Replace | Way::MakeRoom => None,
@@ -426,7 +422,7 @@ impl PgLane {
             pipeline: Pipeline::default(),
             buffers: self.buffers.clone(),
             source: self.destination.source(),
-            follows_changes: !self.cloned,
+            follows_changes: !self.entries.entries().any(|(entry, _)| matches!(entry, Walk(WalkId::Clone(_)))),
             out_of_sync: false,
         })
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault};
 use driftless_core::model::Changes;
-use tokio_postgres::error::{Severity, SqlState};
+use tokio_postgres::error::{DbError, Severity, SqlState};
 
 use super::destination::Destination;
 use super::invalid_text::describe_invalid_text;
@@ -12,6 +12,7 @@ use super::locks;
 use super::session::{Pending, answer};
 use super::target::Target;
 use crate::conn::{translate, translate_of_rows};
+use crate::ddl::quote;
 
 /// The purpose of a statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +59,13 @@ impl Failure {
             None => "write to the destination".to_owned(),
         };
         let Some(db) = error.as_db_error() else { return Self::Lost(translate(error, attempt)) };
-        let translated = || translate_of_rows(error, attempt);
+        let translated = || {
+            let error = translate_of_rows(error, attempt).in_tables(about.map(|target| &target.name));
+            match about.and_then(|target| removal(db, target)) {
+                Some(sql) => error.with(format!("if the source lacks this constraint, run `{sql}` at the destination")),
+                None => error,
+            }
+        };
         if matches!(db.parsed_severity(), Some(Severity::Fatal | Severity::Panic)) {
             return Self::Lost(Error::transient("cannot write to the destination: the server ended the session"));
         }
@@ -82,7 +89,7 @@ impl Failure {
                 Self::Locked(locks::with_lock_holder(destination, error, &target.sql).await, None)
             }
             Self::Encoding(error) => Self::Encoding(match describe_invalid_text(changes) {
-                Some(details) => Error::new(error.fault(), format!("{error}: {details}")),
+                Some(details) => error.with(details),
                 None => error,
             }),
             failure => failure,
@@ -99,14 +106,9 @@ impl Failure {
                 "cannot write to the destination: a row that the source updated is missing, because another program \
                  has written to the destination; run `driftless verify --repair`",
             ),
-            Self::Conflict(error) => Error::new(
-                error.fault(),
-                format!(
-                    "{error}: another row of the destination has the same value; if the source does not have this \
-                     constraint, drop the constraint at the destination; otherwise stop `run`, and remove the row with \
-                     `driftless verify --repair`"
-                ),
-            ),
+            Self::Conflict(error) => {
+                error.with("otherwise another row there has the same value, which `driftless verify --repair` removes")
+            }
             Self::Locked(error, _)
             | Self::InvalidValue(error)
             | Self::Encoding(error)
@@ -114,6 +116,24 @@ impl Failure {
             | Self::Other(error) => error,
         }
     }
+}
+
+/// Returns the statement that removes the constraint which has refused a row.
+fn removal(error: &DbError, target: &Target) -> Option<String> {
+    let (table, schema) = (&target.sql, error.table().and(error.schema())?);
+    Some(match *error.code() {
+        SqlState::NOT_NULL_VIOLATION => {
+            format!("alter table {table} alter column {} drop not null", quote(error.column()?))
+        }
+        SqlState::UNIQUE_VIOLATION => unique_removal(target, schema, error.constraint()?),
+        _ => format!("alter table {table} drop constraint {}", quote(error.constraint()?)),
+    })
+}
+
+/// The same for a unique constraint or index.
+pub(super) fn unique_removal(target: &Target, schema: &str, name: &str) -> String {
+    let (schema, name) = (quote(schema), quote(name));
+    format!("alter table {} drop constraint if exists {name}; drop index if exists {schema}.{name}", target.sql)
 }
 
 impl From<Error> for Failure {

@@ -70,7 +70,8 @@ impl<'a> Sorted<'a> {
                 last = match sorted.groups.iter().position(|group| Arc::ptr_eq(&group.binding.table, row.table)) {
                     Some(position) => position,
                     None => {
-                        let binding = cache.get(session, to, row.table).await?;
+                        let binding = cache.get(session, to, row.table).await;
+                        let binding = binding.map_err(|error| error.in_tables([&row.table.name]))?;
                         sorted.groups.push(Group::new(binding));
                         sorted.groups.len() - 1
                     }
@@ -89,7 +90,8 @@ impl<'a> Sorted<'a> {
         if cache.widened != widened {
             // `get` has added a column to the destination. Bind all groups again, so that they write it, too.
             for group in &mut sorted.groups {
-                group.binding = cache.get(session, to, &Arc::clone(&group.binding.table)).await?;
+                let table = Arc::clone(&group.binding.table);
+                group.binding = cache.get(session, to, &table).await.map_err(|error| error.in_tables([&table.name]))?;
             }
         }
         for group in &mut sorted.groups {

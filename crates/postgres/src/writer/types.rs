@@ -38,7 +38,7 @@ pub(crate) async fn add_missing(destination: &Destination, changes: &Changes) ->
     let session = Session::open(destination).await?;
     let mut any = false;
     for table in source.tables().await?.iter().filter(|table| written.contains(table.name.as_str())) {
-        any |= extend(&session, &*Shape::of(table)?).await?;
+        any |= extend(&session, &*Shape::of(table)?).await.map_err(|error| error.in_tables([&table.name]))?;
     }
     Ok(any)
 }

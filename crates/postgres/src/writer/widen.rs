@@ -35,25 +35,21 @@ pub(crate) async fn widen(
     target: &Target,
     shape: &Arc<Shape>,
 ) -> Result<bool> {
-    let additions = additions(destination, target, shape)?;
+    add_columns(session, destination, target, shape, additions(destination, target, shape, false)?).await
+}
+
+/// The same for the result of [`additions`].
+pub(crate) async fn add_columns(
+    session: &Session,
+    destination: &Destination,
+    target: &Target,
+    shape: &Arc<Shape>,
+    additions: Vec<(&Column, Option<&str>)>,
+) -> Result<bool> {
     if additions.is_empty() {
         return Ok(false);
     }
-    let failed = |error| translate(&error, format!("create the types of table {:?} in the destination", target.name));
-    // The new columns may need types and functions. The source may be gone while a journal still has changes.
-    if let Some(schema) = destination.schema()
-        && additions.iter().any(|(column, _)| needs_objects(column))
-    {
-        let shapes = [Arc::clone(shape)];
-        let restored =
-            Box::pin(async { schema.restore(&Session::for_schema(destination).await?, &shapes, Stage::Types).await });
-        if !matches!(tokio::time::timeout(destination.endpoint.limits().facts, restored).await, Ok(Ok(_))) {
-            tracing::warn!(table = %target.name, "could not dump the types of new columns; creating them without owners");
-        }
-    }
-    for statement in ddl::types(shape) {
-        session.client.batch_execute(&statement).await.map_err(failed)?;
-    }
+    create_types(session, destination, shape, additions.iter().any(|(column, _)| needs_objects(column))).await?;
     for (column, older) in additions {
         let attempt = format!("add column {:?} to table {:?} of the destination", column.name, target.name);
         let sql = add(&target.sql, column, older);
@@ -85,12 +81,37 @@ pub(crate) async fn widen(
     Ok(true)
 }
 
+/// Creates the missing types of a table. If it `may_dump` the source, also the functions, and all with their owners.
+pub(crate) async fn create_types(
+    session: &Session,
+    destination: &Destination,
+    shape: &Arc<Shape>,
+    may_dump: bool,
+) -> Result<()> {
+    let failed =
+        |error| translate(&error, format!("create the types of table {:?} in the destination", shape.full_name()));
+    // The source may be gone while a journal still has changes.
+    if let Some(schema) = destination.schema().filter(|_| may_dump) {
+        let shapes = [Arc::clone(shape)];
+        let restored =
+            Box::pin(async { schema.restore(&Session::for_schema(destination).await?, &shapes, Stage::Types).await });
+        if !matches!(tokio::time::timeout(destination.endpoint.limits().facts, restored).await, Ok(Ok(_))) {
+            tracing::warn!(table = %shape.full_name(), "could not dump the types of new columns; creating them without owners");
+        }
+    }
+    for statement in ddl::types(shape) {
+        session.client.batch_execute(&statement).await.map_err(failed)?;
+    }
+    Ok(())
+}
+
 /// Whether a column names something outside of `pg_catalog`.
 fn needs_objects(column: &Column) -> bool {
     column.default.iter().chain([&column.type_name]).any(|text| text.contains('.'))
 }
 
-/// Returns the columns that [`widen`] adds, each with its value in existing rows. Changes nothing.
+/// Returns the columns that [`widen`] adds, each with its value in existing rows. If the table `is_resynced`
+/// next, that value may be unknown. Changes nothing.
 ///
 /// # Errors
 /// As [`widen`].
@@ -98,6 +119,7 @@ pub(crate) fn additions<'s>(
     destination: &Destination,
     target: &Target,
     shape: &'s Shape,
+    is_resynced: bool,
 ) -> Result<Vec<(&'s Column, Option<&'s str>)>> {
     let missing = missing(target, shape);
     let before = destination.fitted(&target.name);
@@ -110,6 +132,7 @@ pub(crate) fn additions<'s>(
     }
     let with_older = |column: &'s Column| match older(column, shape, before.as_deref()) {
         Some(older) if !column.type_name.is_empty() => Ok((column, older)),
+        None if is_resynced => Ok((column, None)),
         _ => Err(Error::config(format!(
             "cannot add column {:?} to table {:?} of the destination: the stream does not contain the source's values \
              for older rows; add the column yourself, {THEN}",
@@ -136,7 +159,7 @@ pub(crate) fn accept(destination: &Destination, target: &Target, shape: &Arc<Sha
     }
     Err(Error::position_lost(format!(
         "cannot write to table {:?} of the destination: column {} was added there outside driftless, so older rows \
-         lack the source's values for that column; driftless resyncs the replica automatically",
+         lack the source's values for that column; a resync follows",
         target.name,
         unfilled.join(", ")
     )))

@@ -672,7 +672,7 @@ async fn rows_with_values_no_longer_unique_at_the_source_are_kept() {
         let error = writer.commit(commit(number, vec![put(table, &[Some("2"), Some("mail")])])).await.unwrap_err();
         assert_eq!(error.fault(), Fault::Rejected, "{error}");
         assert!(
-            error.to_string().contains("u_email_key") && error.to_string().contains("drop the constraint"),
+            error.to_string().contains("u_email_key") && error.to_string().contains("drop constraint if exists"),
             "{error}"
         );
         assert_eq!(server.psql(&database, "select * from u"), "1|mail");

@@ -443,21 +443,21 @@ async fn an_added_column_is_followed_and_a_renamed_one_stops_the_stream() {
             Err(error) => break error,
         }
     };
-    assert_eq!(error.fault(), Fault::Config);
-    let text = error.to_string();
-    assert!(text.contains("\"public.t\"") && text.contains("\"v\"") && text.contains("start again"), "{text}");
+    assert_eq!((error.fault(), error.tables()), (Fault::PositionLost, &["public.t".to_owned()][..]));
+    assert!(error.to_string().contains("\"v\""), "{error}");
     assert_eq!(stream.said().last(), Some(&"Put! public.t 3 [3|x|y]"), "earlier changes still arrive");
-    // After the operator has acted, the stream continues from there.
-    let last = stream.points.last().unwrap().0.clone();
+    stream.sql("insert into t values (5)");
+    let mut from = stream.checkpoint(&stream.points.last().unwrap().0.clone());
+    from.advance(&driftless_core::model::CheckpointEntry::Stale("public.t").id(), &Position::End);
     stream.lines.clear();
-    stream.reopen(&stream.checkpoint(&last)).await.unwrap();
+    stream.reopen(&from).await.unwrap();
     stream.catch_up().await;
-    assert_eq!(stream.said(), ["Put! public.t 4 [4|p|q]"]);
+    assert!(stream.said().is_empty(), "a stale table is left out");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
-async fn a_changed_primary_key_stops_the_stream_and_may_be_a_gap() {
+async fn a_changed_primary_key_is_a_gap() {
     for (hint, identity, written) in [("keyed", "default", true), ("whole", "full", true), ("quiet", "default", false)]
     {
         let schema = format!(
@@ -477,22 +477,12 @@ async fn a_changed_primary_key_stops_the_stream_and_may_be_a_gap() {
                 Err(error) => break error,
             }
         };
-        assert_eq!(error.fault(), Fault::Config, "{hint}: {error}");
-        let text = error.to_string();
-        assert!(text.contains("the table's key was changed to (") && text.contains("tenant"), "{text}");
-
-        // After the operator has acted, the stream starts before the change again. With full identity, logged rows
-        // contain any key; otherwise they do not.
-        stream.lines.clear();
-        stream.reopen(&stream.pinned.clone()).await.unwrap();
-        let ended = loop {
-            match stream.next().await {
-                Ok(_) if stream.said().contains(&"Put! public.t 3/7 [7|3]") => break None,
-                Ok(_) => {}
-                Err(error) => break Some(error.fault()),
-            }
-        };
-        assert_eq!(ended, (written && identity == "default").then_some(Fault::PositionLost), "{hint}");
+        assert_eq!(error.fault(), Fault::PositionLost, "{hint}: {error}");
+        assert_eq!(error.tables(), ["public.t"]);
+        assert!(
+            !stream.said().iter().any(|line| line.ends_with("[7|3]")),
+            "{hint}: a row has arrived with its old key"
+        );
     }
 }
 

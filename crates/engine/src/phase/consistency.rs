@@ -1,0 +1,96 @@
+//! The steps by which a followed sink becomes consistent.
+
+use driftless_core::error::Result;
+use driftless_core::model::{Checkpoint, CheckpointEntry, Position};
+use driftless_core::source::Evidence;
+
+use crate::claimed_lanes::ClaimedLanes;
+use crate::phase::stale_tables::Refitted;
+use crate::status::Phase;
+use crate::{plan, report};
+
+/// How close the sink is to being consistent.
+pub(super) enum Consistency {
+    /// The walks of a resync are running.
+    Walking { generation: u64 },
+    /// The same for single tables.
+    WalkingTables,
+    /// The scans are finished. Next, the loop must request the source's head, and wait until the lanes reach it.
+    NeedsHead,
+    /// The sink becomes consistent when the frontier covers this head.
+    Until { head: Checkpoint, is_flushed: bool },
+    /// The sink is consistent, and the dispatch with this number records that; `None` if an earlier session has. Until
+    /// the record is durable, a process that starts without the source would not know, so no status may say it yet.
+    Recording(Option<u64>),
+    /// The sink is consistent.
+    Done,
+}
+
+/// Records that the sink is consistent, if the frontier covers the awaited head.
+pub(super) fn record_consistent(
+    claimed: &mut ClaimedLanes<'_>,
+    consistency: &mut Consistency,
+    refitted: Option<&Refitted>,
+) -> Result<()> {
+    let Consistency::Until { head, is_flushed } = consistency else { return Ok(()) };
+    if !*is_flushed && claimed.dispatcher.routed().covers(head) {
+        // A lane holds back positions without changes, in the hope of some.
+        *is_flushed = true;
+        claimed.dispatcher.flush()?;
+    }
+    let frontier = claimed.dispatcher.frontier().checkpoint();
+    if !frontier.covers(head) || claimed.dispatcher.is_open() {
+        return Ok(());
+    }
+    if !claimed.signals.read_ahead.settle() {
+        *consistency = Consistency::NeedsHead;
+        return Ok(());
+    }
+    // The entry tells later sessions that lanes may no longer read rows ahead of the tail.
+    let entry = CheckpointEntry::Settled(plan::generation(std::slice::from_ref(frontier))).id();
+    let is_recorded = *frontier.get(&entry) == Position::End;
+    // The first complete replica may come from a resync, too.
+    let entries = [entry, CheckpointEntry::Loaded.id()].map(|entry| (entry, Position::End));
+    let seq = if is_recorded { None } else { Some(claimed.dispatcher.edit_checkpoint(&[], &entries)?) };
+    *consistency = Consistency::Recording(refitted.map(|tables| tables.record(claimed)).transpose()?.or(seq));
+    Ok(())
+}
+
+/// Declares the sink consistent once its record says so. Returns whether it did.
+pub(super) fn declare_consistent(
+    claimed: &mut ClaimedLanes<'_>,
+    consistency: &mut Consistency,
+    refitted: Option<&Refitted>,
+) -> bool {
+    let Consistency::Recording(seq) = *consistency else { return false };
+    if seq.is_some_and(|seq| !claimed.dispatcher.frontier().has_passed(seq)) {
+        return false;
+    }
+    *consistency = Consistency::Done;
+    refitted.inspect(|tables| tables.publish(claimed.pipeline));
+    match claimed.pipeline.source.feed().map(|feed| feed.evidence) {
+        _ if !claimed.pipeline.status.get().stale_tables.is_empty() => {}
+        Some(Evidence::Unconfirmed) => report::unconfirmed(claimed.pipeline.settings.id.as_str()),
+        _ => report::consistency(claimed.pipeline.settings.id.as_str(), true),
+    }
+    claimed.pipeline.status.update(|status| {
+        status.consistent = true;
+        status.is_settled = true;
+    });
+    claimed.publish(claimed.pipeline.clock.now());
+    true
+}
+
+pub(super) fn publish_state(claimed: &ClaimedLanes<'_>, consistency: &Consistency) {
+    claimed.pipeline.status.update(|status| {
+        status.reason = None;
+        if let Consistency::Walking { generation } = consistency {
+            let (phase, reason) = Phase::of_resync(*generation);
+            (status.phase, status.reason) = (phase, Some(reason));
+        } else {
+            // A consistent copy stays consistent while the source does not answer, even if a new session begins.
+            let is_away = status.consistent && !status.silence.is_zero();
+            status.set_following(matches!(consistency, Consistency::Done) || is_away);
+        }
+    });
+}

@@ -1,0 +1,231 @@
+//! A table in trouble is resynced or stopped alone.
+
+use std::io::Write as _;
+use std::process::Stdio;
+
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::PgDb;
+use driftless_testkit::until::PATIENCE;
+
+use super::tables::{route, until_alike};
+
+const TABLES: &str = "create table beside (id serial primary key, v text); insert into beside (v) values ('a');
+    create table t (id int primary key, v text not null, n int unique check (n < 900));
+    insert into t select i, 'v' || i, i from generate_series(1, 50) i";
+const ROWS: &str = "select to_jsonb(t) from t order by 1";
+
+/// Waits until the status says that a table is stopped, and has `statement` as the remedy.
+pub(super) fn until_stopped(site: &Site, statement: &str) {
+    let status = site.until(statement, PATIENCE, |status| {
+        status["reason"].as_str().is_some_and(|why| why.contains("stopped public.") && why.contains(statement))
+    });
+    assert_eq!(status["consistent"], false);
+}
+
+fn others_continue(route: &(PgDb, PgDb, Site)) {
+    route.0.run("insert into beside default values");
+    until_alike(route, "select count(*) from beside");
+}
+
+#[test]
+fn a_new_table_has_no_other_table_compared() {
+    let route @ (source, sink, site) = &route("alone_new");
+    source.run(TABLES);
+    site.timing("tables=300ms");
+    let _program = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    // A comparison would correct this.
+    sink.run("update beside set v = 'planted'");
+    source.run("create table new (id int primary key); insert into new values (1)");
+    until_alike(route, "select * from new");
+    assert_eq!(site.until_caught_up(PATIENCE)["gaps"], 0);
+    assert_eq!(sink.run("select v from beside"), "planted");
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_migration_stops_only_its_table_until_its_statement_is_run() {
+    for (name, is_running) in [("alone_running", true), ("alone_resting", false)] {
+        let route @ (source, sink, site) = &route(name);
+        source.run(TABLES);
+        site.timing("tables=300ms");
+        let mut program = Some(site.start("run", &[]));
+        for (migration, remedy) in [
+            ("rename v to w", r#"rename "v" to "w";"#),
+            ("alter n type int8 using n * 2 + 100", r#"alter "n" type bigint using "n"::text::bigint;"#),
+            ("drop constraint t_n_check; update t set n = 999 where id = 1", r#"drop constraint "t_n_check""#),
+            ("drop constraint t_n_key; update t set n = 5", r#"drop constraint if exists "t_n_key";"#),
+            ("drop w", r#"drop "w" cascade;"#),
+            (
+                "drop constraint t_pkey, add primary key (id, n); insert into t values (1, 6)",
+                r#"drop constraint "t_pkey" cascade, add constraint "t_pkey" PRIMARY KEY (id, n);"#,
+            ),
+        ] {
+            site.until_caught_up(PATIENCE);
+            program.take_if(|_| !is_running).into_iter().for_each(|program| program.kill());
+            let delete = "delete from t where id = (select max(id) from t)";
+            source.run(&format!("{delete}; alter table t {migration}; {delete}"));
+            program.get_or_insert_with(|| site.start("run", &[]));
+            let remedy = format!(r#"alter table "public"."t" {remedy}"#);
+            until_stopped(site, &remedy);
+            others_continue(route);
+            source.run(delete);
+            sink.run(&remedy);
+            until_alike(route, ROWS);
+        }
+        assert_eq!(site.until_caught_up(PATIENCE)["gaps"], 0);
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_stale_table_outlasts_a_crash_and_is_not_promoted() {
+    let route @ (source, sink, site) = &route("alone_crash");
+    source.run(TABLES);
+    site.timing("tables=300ms");
+    let program = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    // Once the name is back, only the checkpoint knows that changes were left out.
+    source.run("alter table t rename v to w; delete from t where id < 10");
+    until_stopped(site, "rename");
+    others_continue(route);
+    let refused = site.run("promote", &[]);
+    assert!(refused.code == Some(2) && refused.stderr.contains("stopped public.t"), "{}", refused.stderr);
+    program.kill();
+    source.run("alter table t rename w to v");
+    assert_eq!(site.status()["consistent"], false);
+    let refused = site.run("promote", &["--source-lost"]);
+    assert!(refused.code != Some(0) && refused.stderr.contains("the others have: public.t"), "{}", refused.stderr);
+
+    let mut holder = sink.psql().stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    writeln!(holder.stdin.as_ref().unwrap(), "begin; lock table t in share mode;").unwrap();
+    let has_lock =
+        |kind| !sink.run(&format!("select 1 from pg_locks where relation = 't'::regclass and {kind}")).is_empty();
+    site.wait("the table is locked", PATIENCE, || has_lock("mode = 'ShareLock'"));
+    let program = site.start("run", &[]);
+    site.wait("the resync waits for the table", PATIENCE, || has_lock("not granted"));
+    program.kill();
+    holder.wait().unwrap();
+    site.done("promote", &[]);
+    assert_eq!(sink.run(ROWS), source.run(ROWS));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn statements_remove_what_is_in_their_way_and_it_comes_back() {
+    let route @ (source, sink, site) = &route("alone_blocked");
+    let objects = |kind: &str| {
+        format!(
+            "create function f() returns {kind} language sql as 'select 1'; create view a as select n from t;
+            create view b as select n, f() from a"
+        )
+    };
+    source.run(&format!("{TABLES}; {}", objects("int4")));
+    site.timing("tables=300ms");
+    let _program = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    source.run(&format!(
+        "drop view a, b; drop function f; drop table beside; alter table t alter n type int8; {}",
+        objects("int8")
+    ));
+    let remedy = r#"drop view if exists public.a cascade; alter table "public"."t" alter "n" type bigint"#;
+    until_stopped(site, remedy);
+    sink.run(remedy);
+    until_alike(route, "select count(*) from b");
+    let found = site.run("check", &["--json"]).stdout;
+    for finding in found.lines().filter(|line| line.contains("the destination differs") || line.contains("only the")) {
+        sink.run(serde_json::from_str::<serde_json::Value>(finding).unwrap()["fix"].as_str().unwrap());
+    }
+    until_alike(route, "select distinct pg_typeof(n), pg_typeof(f), to_regclass('beside') from b");
+}
+
+/// Runs `migration` beside a pipeline that has caught up, and then `then`.
+fn after(name: &str, setup: &str, migration: &str, then: impl Fn(&(PgDb, PgDb, Site))) {
+    let route @ (source, _, site) = &route(name);
+    source.run(&format!("{TABLES}; {setup}"));
+    site.timing("tables=300ms,slot=300ms");
+    let _program = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    source.run(migration);
+    then(route);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_new_column_that_is_replaced_at_once_does_not_drift() {
+    for (name, how) in [("alone_replaced", "drop z"), ("alone_displaced", "rename z to old")] {
+        let migration =
+            format!("alter table t add z int; update t set z = 1; alter table t {how}; alter table t add z int");
+        after(name, "", &migration, |route| {
+            others_continue(route);
+            until_alike(route, ROWS);
+        });
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_table_that_the_source_does_not_stream_is_stopped() {
+    let parted = "drop table t; create table t (id int primary key, v text) partition by list (id)";
+    let indexed = format!("{parted}; alter table t replica identity using index t_pkey");
+    for (name, setup, migration, remedy) in [
+        (
+            "alone_keyless",
+            "",
+            "alter table t replica identity nothing",
+            r#"alter table "public"."t" replica identity default"#,
+        ),
+        ("alone_unlogged", parted, "create unlogged table p partition of t default", "alter table public.p set logged"),
+        (
+            "alone_index",
+            &indexed,
+            "create table p partition of t default",
+            "alter table public.p replica identity using index p_pkey",
+        ),
+    ] {
+        after(name, setup, &format!("{migration}; insert into t values (99, 'new')"), |route @ (source, _, site)| {
+            until_stopped(site, remedy);
+            others_continue(route);
+            let refused = site.run("promote", &["--source-lost"]);
+            assert!(refused.stderr.contains("the others have: public.t"), "{}", refused.stderr);
+            source.run(remedy);
+            until_alike(route, ROWS);
+            site.until_caught_up(PATIENCE);
+        });
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_table_that_refuses_the_rows_of_its_resync_comes_with_a_statement() {
+    let replace = r#"drop table "public"."t" cascade"#;
+    let parted = "alter table t rename to p; create table t (like p, primary key (id)) partition by list (id);
+        alter table t attach partition p default";
+    for (name, migration, remedy) in [
+        ("alone_uuid", "alter table t alter id type uuid using gen_random_uuid()", replace),
+        ("alone_parted", parted, replace),
+        (
+            "alone_twice",
+            "alter table t drop constraint t_n_key; update t set n = 1",
+            r#"alter table "public"."t" drop constraint if exists "t_n_key""#,
+        ),
+    ] {
+        after(name, "", migration, |route @ (_, sink, site)| {
+            until_stopped(site, remedy);
+            others_continue(route);
+            sink.run(remedy);
+            until_alike(route, ROWS);
+        });
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn the_tables_of_a_wiped_source_are_not_stale() {
+    let wipe = "drop table t, beside; create table t (id int primary key, v text, n int)";
+    after("alone_wiped", "", wipe, |(_, sink, site)| {
+        site.wait("the source is refused", PATIENCE, || site.log().contains("the source holds nothing"));
+        site.done("promote", &["--source-lost"]);
+        assert_eq!(sink.run("select count(*) from t"), "50");
+    });
+}
