@@ -175,3 +175,15 @@ fn a_superuser_is_warned_of_and_the_log_of_raw_tables_stays_on() {
     let cloned = site.run("clone", &[]);
     assert!(cloned.code == Some(0) && cloned.stderr.contains("the role is a superuser"), "{}", cloned.stderr);
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn an_unlogged_partition_is_logged_in_the_replica() {
+    let (source, sink, site) = route("logged");
+    source.run(
+        "create table t (id int primary key) partition by list (id); create unlogged table p partition of t default;
+         insert into t values (1)",
+    );
+    site.done("clone", &[]);
+    assert_eq!(sink.run("select id, relpersistence from t, pg_class c where c.oid = t.tableoid"), "1|p");
+}

@@ -17,11 +17,11 @@ use crate::writer::session::get;
 
 const RELATIONS: &str = "\
     with named as (select c.oid, n.nspname::text as schema, c.relname::text as name, c.relispartition, c.relpartbound, \
-            c.relkind \
+            c.relkind, c.relpersistence \
         from pg_class c join pg_namespace n on n.oid = c.relnamespace \
         where c.relkind in ('r', 'p') and n.nspname !~ '^pg_' and n.nspname not in ('information_schema', 'driftless')) \
     select c.oid, c.schema, c.name, r.schema, r.name, quote_ident(p.schema) || '.' || quote_ident(p.name), \
-        pg_get_expr(c.relpartbound, 0), c.relkind = 'p' \
+        pg_get_expr(c.relpartbound, 0), c.relkind = 'p', c.relpersistence = 'u' \
     from named c join named r on r.oid = coalesce(pg_partition_root(c.oid), c.oid) \
         left join pg_inherits i on i.inhrelid = c.oid and c.relispartition left join named p on p.oid = i.inhparent";
 
@@ -33,6 +33,7 @@ pub(super) struct Relation {
     /// For a partition, its parent and its bounds in SQL.
     pub place: Option<(String, String)>,
     is_partitioned: bool,
+    is_unlogged: bool,
 }
 
 pub(super) type Relations = BTreeMap<TableName, Relation>;
@@ -47,6 +48,7 @@ pub(super) async fn relations(client: &Client) -> Result<Relations> {
                 root: name(3)?,
                 place: Option::zip(get(row, 5)?, get(row, 6)?),
                 is_partitioned: get(row, 7)?,
+                is_unlogged: get(row, 8)?,
             },
         ))
     };
@@ -145,6 +147,12 @@ impl Inventory {
 
     /// Attaches the partitions that exist, and gives them their rows that have arrived in a default partition.
     pub(super) async fn attach(&self, source: &Client, sink: &Client) -> Result<()> {
+        // The dump may be newer than the check that refuses unlogged partitions.
+        let is_partition = |name| self.source.get(name).is_some_and(|one| one.place.is_some());
+        let unlogged = self.sink.iter().filter(|(name, one)| one.is_unlogged && is_partition(*name));
+        for (name, _) in unlogged.filter(|(name, _)| self.is_replicated(name) && !self.is_foreign(name)) {
+            sink.batch_execute(&format!("alter table {name} set logged")).await.map_err(failed)?;
+        }
         for (name, one) in self.missing().into_iter().filter(|(name, _)| self.sink.contains_key(name)) {
             let Some((parent, bounds)) = &one.place else { continue };
             let within =
