@@ -22,6 +22,15 @@ pub(super) fn until_stopped(site: &Site, statement: &str) {
     assert_eq!(status["consistent"], false);
 }
 
+/// Runs the statements of those findings of `check` that have one of these `words`.
+fn paste((_, sink, site): &(PgDb, PgDb, Site), words: &[&str]) {
+    for finding in
+        site.run("check", &["--json"]).stdout.lines().filter(|line| words.iter().any(|one| line.contains(one)))
+    {
+        sink.run(serde_json::from_str::<serde_json::Value>(finding).unwrap()["fix"].as_str().unwrap());
+    }
+}
+
 fn others_continue(route: &(PgDb, PgDb, Site)) {
     route.0.run("insert into beside default values");
     until_alike(route, "select count(*) from beside");
@@ -132,10 +141,7 @@ fn statements_remove_what_is_in_their_way_and_it_comes_back() {
     until_stopped(site, remedy);
     sink.run(remedy);
     until_alike(route, "select count(*) from b");
-    let found = site.run("check", &["--json"]).stdout;
-    for finding in found.lines().filter(|line| line.contains("the destination differs") || line.contains("only the")) {
-        sink.run(serde_json::from_str::<serde_json::Value>(finding).unwrap()["fix"].as_str().unwrap());
-    }
+    paste(route, &["the destination differs", "only the"]);
     until_alike(route, "select distinct pg_typeof(n), pg_typeof(f), to_regclass('beside') from b");
 }
 
@@ -227,5 +233,21 @@ fn the_tables_of_a_wiped_source_are_not_stale() {
         site.wait("the source is refused", PATIENCE, || site.log().contains("the source holds nothing"));
         site.done("promote", &["--source-lost"]);
         assert_eq!(sink.run("select count(*) from t"), "50");
+    });
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn an_enum_loses_a_label_by_statements() {
+    let setup = "create type e as enum ('a', 'b'); alter table t add e e; update t set e = 'b'; create type unused as enum ('x')";
+    let migration = "alter type e rename to gone; create type e as enum ('a'); alter table t alter e type e using 'a';
+        drop type gone; alter type unused add value 'it''s'";
+    after("alone_label", setup, migration, |route @ (source, _, _)| {
+        until_alike(route, ROWS);
+        paste(route, &["differs in TYPE"]);
+        until_alike(route, "select enum_range(null::e), enum_range(null::unused)");
+        paste(route, &["differs in TABLE"]);
+        source.run("insert into t values (99, 'new', 99, 'a')");
+        until_alike(route, "select count(*), pg_typeof(e) from t group by 2");
     });
 }

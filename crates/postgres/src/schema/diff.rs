@@ -6,6 +6,7 @@ use super::toc::Entry;
 use crate::ddl::{self, quote};
 use crate::name::TableName;
 use crate::shape::{Column, Shape};
+use crate::writer::types;
 
 /// Returns a part of a definition in a form that outlasts a restore. A server prints an expression that it has printed
 /// before with other parentheses and casts to text.
@@ -70,12 +71,27 @@ pub(super) fn in_place(source: &Entry, sink: &Entry) -> Option<String> {
         _ if !new.is_empty() && new.iter().all(|line| line.starts_with("ALTER ") && line.ends_with(';')) => {
             new.join("\n")
         }
+        "TYPE" if let Some(statements) = relabel(source, sink) => statements,
         // Removing these would lose data.
         "TABLE" | "SEQUENCE" | "TYPE" | "DOMAIN" | "SCHEMA" | "EXTENSION" => {
             format!("run the source's migration at the destination too; its result is: {}", source.sql)
         }
         _ => return None,
     })
+}
+
+/// Returns the statements that add labels to an enum. No label can be removed, so then the enum makes room for a new one,
+/// and [`to_fit`] converts its columns. `None` for other types, and if a label may have been renamed.
+fn relabel(source: &Entry, sink: &Entry) -> Option<String> {
+    let [new, old] = [source, sink].map(|entry| {
+        let quoted =
+            entry.sql.lines().filter_map(|line| line.trim_end_matches(',').strip_prefix("    '")?.strip_suffix('\''));
+        quoted.map(|label| label.replace("''", "'")).collect::<Vec<_>>()
+    });
+    let name = ddl::qualified(&source.schema, &source.name);
+    let added = types::additions(&name, &new, &old).ok().filter(|_| new != old)?;
+    let aside = format!("alter type {name} rename to {}", quote(&format!("old_{}_{}", sink.oid, sink.name)));
+    Some(if added.is_empty() { aside } else { added.join("; ") } + ";")
 }
 
 fn domain_checks(domain: &Entry) -> BTreeSet<&str> {

@@ -81,7 +81,7 @@ pub(crate) async fn extend(session: &Session, shape: &Shape) -> Result<bool> {
 }
 
 /// Returns the statements that add the source's `labels` to the enum `name`, which has the labels `there`.
-fn additions(name: &str, labels: &[String], there: &[String]) -> Result<Vec<String>, String> {
+pub(crate) fn additions(name: &str, labels: &[String], there: &[String]) -> Result<Vec<String>, String> {
     let missing: Vec<&String> = labels.iter().filter(|label| !there.contains(label)).collect();
     let left = there.iter().find(|label| !labels.contains(label));
     if let (Some(new), Some(old)) = (missing.first(), left) {
