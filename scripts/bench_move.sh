@@ -34,7 +34,7 @@ sql() { psql -XAtq -v ON_ERROR_STOP=1 "$1" <<<"$2"; }
 
 for n in 1 2 3 4; do
   sql $source "create table t$n as select i::int8 id, (i * 7919::int8) % 100000 + 1 parent, gen_random_uuid() token,
-      now() - random() * interval '900 days' at, md5(i::text) mail, (random() * 1e4)::numeric(12, 2) price,
+      now() - random() * interval '900 days' as at, md5(i::text) mail, (random() * 1e4)::numeric(12, 2) price,
       repeat(md5(random()::text), 12) note from generate_series(1, ${ROWS:-1000000}) i;
     alter table t$n add primary key (id), add unique (token); alter table t$n add foreign key (parent) references t1;
     create index on t$n (parent); create index on t$n (at); create index on t$n (mail); vacuum freeze analyze t$n"
