@@ -33,6 +33,8 @@ fn options(settings: &Options, pipeline: &PipelineOptions<'_>) -> Options {
         manage_publication: pipeline.manage.publication,
         max_retained: pipeline.max_retained,
         is_journaled: pipeline.journaled,
+        records_schema: !settings.has_secrets()
+            && (pipeline.journaled || pipeline.sink.is_none_or(|sink| sink.is_topic())),
         has_siblings: pipeline.source.slice().is_some_and(|slice| slice.count > 1),
         ..settings.clone()
     }
@@ -41,6 +43,7 @@ fn options(settings: &Options, pipeline: &PipelineOptions<'_>) -> Options {
 pub(crate) fn source(settings: &Options, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
     let (place, server) = open(settings, pipeline, Side::Source)?;
     let (source, [store, followed]) = (Arc::new(PostgresSource::new(&server.options)?), server.stores()?);
+    let (store, followed) = (Arc::new(store), Arc::new(followed.with_scripts_of(&source)));
     Ok(SourceEndpoint {
         followed,
         inspector: Arc::<Server>::clone(&server),
@@ -60,11 +63,11 @@ pub(crate) fn sink(settings: &Options, pipeline: &PipelineOptions<'_>) -> Result
     let destination = Arc::new(Destination::new(&server.options, schema)?);
     let (sink, [store, followed]) = (Arc::new(PgSink::of(Arc::clone(&destination))), server.stores()?);
     Ok(SinkEndpoint {
-        followed,
+        followed: Arc::new(followed),
         inspector: Arc::<Server>::clone(&server),
         database: Some(Arc::new(SinkDatabase { options: server.options.clone(), destination })),
         control: Some(Arc::<PgSink>::clone(&sink)),
-        ..SinkEndpoint::new(place, sink, store)
+        ..SinkEndpoint::new(place, sink, Arc::new(store))
     })
 }
 
@@ -242,9 +245,9 @@ impl Server {
     }
 
     /// Returns a store of all selected tables, and one of the published tables.
-    fn stores(&self) -> Result<[Arc<dyn Store>; 2]> {
+    fn stores(&self) -> Result<[PgStore; 2]> {
         let store = || store(&self.endpoint, self.raw_source.as_ref(), &self.options, self.side);
-        Ok([Arc::new(store()?), Arc::new(store()?.following(&self.options.publication()))])
+        Ok([store()?, store()?.following(&self.options.publication())])
     }
 
     async fn read_identity(&self) -> Result<Option<String>> {
@@ -273,7 +276,7 @@ impl Server {
             outcome(&what, false)
         };
         let what = format!("publication {publication}");
-        let statement = format!("drop publication {}", postgres::ddl::quote(&publication));
+        let statement = format!("drop publication {}", admin::quoted(&publication));
         let second = if self.options.manage_publication {
             match admin::publication::drop(&client, &publication).await {
                 // This is only a note, because a publication does not keep WAL.

@@ -30,13 +30,13 @@
 //! | `h` | object id of the table or its first partition, number of its file, object id of its TOAST table |
 //! | `l` | [`Shape::partitions`], each followed by a comma, or `,` for none |
 //! | `a` | the last transaction that altered a column |
-//! | `e` | the table's enums, separated by commas: `<type>=` and the labels in their order, separated by dots |
+//! | `e` | its enums and composite types, separated by commas: `<type>=` and their parts in order, separated by dots |
 
 use std::collections::BTreeSet;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::shape::{Shape, UserTypeKind};
+use crate::shape::{Shape, UserType, UserTypeKind};
 
 /// Returns the fingerprint of a table. `shape` must have just been read from the table's server.
 pub(crate) fn of(shape: &Shape) -> String {
@@ -49,14 +49,12 @@ pub(crate) fn of(shape: &Shape) -> String {
     }
     let altered = shape.columns.iter().map(|column| column.altered);
     let altered = altered.reduce(|newest, one| if precedes(newest, one) { one } else { newest }).unwrap_or_default();
-    let enums = shape.types.iter().filter_map(|one| match &one.kind {
-        UserTypeKind::Enum(labels) => {
-            let labels: Vec<String> = labels.iter().map(|label| hash(label)).collect();
-            Some(format!("{}={}", one.oid, labels.join(".")))
-        }
-        _ => None,
-    });
-    let enums = enums.collect::<Vec<_>>().join(",");
+    let parts_of = |one: &UserType| match &one.kind {
+        UserTypeKind::Enum(labels) => Vec::from_iter(labels.iter().map(|label| hash(label))),
+        UserTypeKind::Composite(fields) => fields.iter().map(|(name, ..)| hash(name)).collect(),
+    };
+    let enums =
+        Vec::from_iter(shape.types.iter().map(|one| format!("{}={}", one.oid, parts_of(one).join(".")))).join(",");
     let heap = shape.heap.map(|number| number.to_string()).join(".");
     let partitions = shape.partitions.join(",") + ",";
     let key = shape.key.iter().map(|&index| shape.columns[index].number.to_string());
@@ -179,7 +177,7 @@ fn has_backfilled_column(before: &str, now: &str) -> bool {
 }
 
 /// Whether an enum label was renamed. PostgreSQL cannot drop or reorder labels, so a missing or moved label means a
-/// rename.
+/// rename. The same finds a composite type that has lost an attribute.
 fn has_renamed_label(before: &str, now: &str) -> bool {
     before.split(',').filter_map(|one| one.split_once('=')).any(|(name, labels)| {
         let same = now.split(',').filter_map(|one| one.split_once('=')).find(|(other, _)| *other == name);
@@ -192,7 +190,7 @@ fn has_renamed_label(before: &str, now: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shape::{Column, UserType};
+    use crate::shape::Column;
 
     /// Builds a table of text columns, each with its `attnum` and the transaction that altered it.
     fn table(columns: &[(&str, i16, u32)]) -> Shape {

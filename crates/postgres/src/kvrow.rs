@@ -16,7 +16,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Item, Micros};
 use uuid::Uuid;
 
-use crate::ddl::qualified;
+use crate::name::qualified;
 use crate::rowcodec::{self, Columns, Value};
 use crate::shape::{Column, Constraint, Identity, Index, Shape};
 use crate::wire::frames::EPOCH_MICROS;

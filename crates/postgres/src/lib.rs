@@ -5,8 +5,8 @@
 //!   pins (positions from which the server keeps all changes), and tells the operator what is wrong.
 //! - `name` is a table's name, and [`shape`] its definition. [`rowcodec`] encodes rows, in both the Teleport and the
 //!   raw layout. `audit` converts the rows of Teleport's audit log. `columns` shows rows as JSON.
-//! - [`catalog`] reads table definitions from a server. `schema` copies a whole schema to another one, and [`ddl`]
-//!   creates tables from their definitions alone.
+//! - [`catalog`] reads table definitions from a server. `schema` copies a whole schema to another one, with
+//!   `pg_dump` and `pg_restore`.
 //! - [`store`] reads the rows that exist, [`stream`] follows the changes, and [`wire`] decodes the bytes of the
 //!   replication stream.
 //! - [`sink`] receives a stream, through one `writer` per lane. A lane gets a fixed share of the keys.
@@ -20,7 +20,6 @@ pub mod catalog;
 mod columns;
 pub mod conn;
 mod convert;
-pub mod ddl;
 mod endpoint;
 mod fingerprint;
 pub mod kvrow;

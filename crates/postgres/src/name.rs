@@ -57,6 +57,21 @@ pub(crate) fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
+/// Quotes the name of an object in a schema for SQL: `"schema"."name"`.
+pub(crate) fn qualified(schema: &str, name: &str) -> String {
+    TableName::new(schema, name).to_string()
+}
+
+/// Quotes a text as an SQL literal that is valid for any `standard_conforming_strings`.
+pub(crate) fn literal(text: &str) -> String {
+    postgres_protocol::escape::escape_literal(text).trim_start().to_owned()
+}
+
+/// Returns a `collate` clause with a leading space, or nothing if there is no collation.
+pub(crate) fn collate(collation: Option<&str>) -> String {
+    collation.map(|name| format!(" collate {name}")).unwrap_or_default()
+}
+
 /// Reads one identifier, quoted or not, from the start of `text`. Returns it, and the text after it.
 fn part(text: &str) -> Option<(String, &str)> {
     if let Some(mut rest) = text.strip_prefix('"') {

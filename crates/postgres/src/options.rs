@@ -73,6 +73,8 @@ pub struct Options {
     /// Whether driftless reads this source into a local journal. If so, the slot may retain up to twice
     /// `max_retained`, as long as the slot's confirmed position keeps advancing.
     pub is_journaled: bool,
+    /// Whether this source's definitions have their [`crate::shape::Script`].
+    pub records_schema: bool,
     /// The periods, and the limits for an answer.
     pub timing: Timing,
     /// The idle sessions, which all clones of these options share.
@@ -101,6 +103,7 @@ impl Options {
             manage_publication: true,
             max_retained: 20 << 30,
             is_journaled: false,
+            records_schema: false,
             timing: Timing::default(),
             pool: Pool::default(),
         }

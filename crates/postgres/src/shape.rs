@@ -1,13 +1,13 @@
 //! The definition of a table: the contents of [`Table::shape`] for PostgreSQL.
 //!
-//! A shape says how to read the rows of a table (columns, key). It also holds what is needed to create the table
-//! elsewhere: types, defaults, constraints and more, as the source's server prints them. It is encoded as versioned
+//! A shape says how to read the rows of a table (columns, key). It also holds defaults, constraints and more, as
+//! the source's server prints them, and may hold a [`Script`] that creates the table elsewhere. It is encoded as versioned
 //! JSON, so new fields do not break older records. Speed does not matter, because a shape is decoded once per table,
 //! not once per row.
 //!
 //! Invariant: a body of the table (an encoded row, see `rowcodec`) has exactly one entry per element of
 //! [`Shape::columns`], in that order. Generated columns are not in bodies, because the stream does not carry them. They
-//! are listed separately, only for creating the table.
+//! are listed separately.
 
 use std::sync::Arc;
 
@@ -68,14 +68,9 @@ pub struct Shape {
     /// these are the numbers of one of its partitions. Not serialized.
     #[serde(skip)]
     pub heap: [u32; 3],
-    /// Storage parameters (`fillfactor='90'`), separated by commas; empty for none.
-    pub options: String,
     /// The text after `PARTITION BY`; `None` for a table that is not partitioned. driftless reads and writes rows
     /// through the partitioned table, not through its partitions.
     pub partition_key: Option<String>,
-    /// The tables that this one inherits from, qualified and quoted; empty for partitions.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub parents: Vec<String>,
     /// Primary key, unique, check and exclusion constraints; no foreign keys.
     pub constraints: Vec<Constraint>,
     /// Indexes that belong to no constraint.
@@ -85,13 +80,19 @@ pub struct Shape {
     pub invalid: Vec<String>,
     /// Sequences that columns own or use in their defaults, including those of identity columns.
     pub sequences: Vec<Sequence>,
-    /// Extensions whose functions, operators or types the definition uses: name and schema, both not quoted.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub extensions: Vec<(String, String)>,
-    /// User-defined types that the columns need. Each type comes after the types that it needs.
+    /// The enums and composite types that the columns need. Each type comes after the types that it needs.
     pub types: Vec<UserType>,
-    /// Descriptions of the types that `ddl` cannot create, such as `the row type of a table public.point3`.
-    pub unsupported: Vec<String>,
+    /// Empty unless the source is read into a topic or a journal.
+    pub script: Script,
+}
+
+/// The statements of `pg_dump` that create a table without its keys and indexes, in order.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Script {
+    /// What the table needs, and may share with others: schemas, extensions, types, functions and parent tables.
+    pub needs: Vec<String>,
+    /// The table, its sequences and its defaults.
+    pub table: Vec<String>,
 }
 
 /// A replicated column.
@@ -123,8 +124,6 @@ pub struct Column {
     pub altered: u32,
     /// The column's collation, qualified and quoted, if it differs from the type's default.
     pub collation: Option<String>,
-    /// The column's storage mode (`SET STORAGE`), if it differs from the type's default.
-    pub storage: Option<String>,
     /// Whether the collation compares bytes (`C` in a UTF-8 database), so that an index returns rows in byte order.
     pub bytewise: bool,
     /// Whether encoded rows hold this column in binary form, not in text form. Always false for a type without a binary
@@ -207,12 +206,6 @@ pub struct Sequence {
     pub name: String,
     /// Name of the column that uses the sequence.
     pub column: String,
-    /// Whether the sequence is part of an identity column, and created with it.
-    pub identity: bool,
-    /// Whether the column owns the sequence, so that dropping the column drops the sequence too.
-    pub owned: bool,
-    /// Data type, as `format_type` prints it.
-    pub type_name: String,
     /// First value (`START`).
     pub start: i64,
     /// Difference between two values (`INCREMENT`).
@@ -221,10 +214,6 @@ pub struct Sequence {
     pub min: i64,
     /// Greatest value (`MAXVALUE`).
     pub max: i64,
-    /// Number of values that a session reserves at once (`CACHE`).
-    pub cache: i64,
-    /// Whether the sequence starts again after its last value (`CYCLE`).
-    pub cycle: bool,
 }
 
 /// A user-defined type that a column needs.
@@ -238,37 +227,29 @@ pub struct UserType {
     pub schema: String,
     /// Name, not quoted.
     pub name: String,
-    /// The kind of type, with all that is needed to create it.
+    /// The kind of type, with its parts.
     pub kind: UserTypeKind,
 }
 
-/// The kind of a user-defined type, with all that is needed to create it.
+/// A kind of type that can gain parts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UserTypeKind {
     /// An enum with these labels, in order.
     Enum(Vec<String>),
-    /// A domain.
-    Domain {
-        /// Base type as `format_type` prints it.
-        base: String,
-        /// Collation, qualified and quoted, if it differs from the base type's.
-        collation: Option<String>,
-        /// Whether the domain is NOT NULL.
-        not_null: bool,
-        /// The domain's default, as an SQL expression.
-        default: Option<String>,
-        /// Check constraints: the name and the definition of each.
-        checks: Vec<(String, String)>,
-    },
     /// A composite type: the name, type and collation of each field.
     Composite(Vec<(String, String, Option<String>)>),
-    /// A type that belongs to the extension of this name. Installing the extension creates it.
-    Extension(String),
 }
 
 impl Default for UserTypeKind {
     fn default() -> Self {
         Self::Enum(Vec::new())
+    }
+}
+
+impl Constraint {
+    /// Returns the statement that adds the constraint to `table`.
+    pub(crate) fn addition(&self, table: &TableName) -> String {
+        format!("alter table {table} add constraint {} {}", quoted(&self.name), self.definition)
     }
 }
 

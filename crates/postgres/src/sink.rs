@@ -8,7 +8,7 @@
 pub(crate) mod align;
 pub(crate) mod build;
 pub(crate) mod claim;
-pub(crate) mod dry_run;
+pub(crate) mod create;
 pub mod forget;
 pub(crate) mod indexes;
 pub(crate) mod keepalive;

@@ -113,6 +113,8 @@ pub trait Database: Send + Sync {
 pub enum Alignment {
     /// Nothing.
     Compare,
+    /// Nothing, and what [`Self::Replica`] would create is no difference.
+    DryRun,
     /// All that does not act on replicated rows.
     Replica,
     /// All, because no more rows will be replicated.

@@ -104,6 +104,9 @@ pub(crate) async fn tables(client: &Client, options: &Options) -> Result<Vec<Fin
             "drop them, or build them again with `reindex`",
         )
     }));
+    if options.records_schema {
+        findings.extend(crate::schema::script::finding(client).await?);
+    }
     let rights = rights(client, &wanted).await?;
     findings.extend(rights.iter().filter(|r| !r.select).map(|Rights { table, .. }| {
         let schema = quoted(&table.schema);

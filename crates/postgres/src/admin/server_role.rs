@@ -4,7 +4,7 @@ use driftless_core::error::Result;
 use driftless_core::model::Finding;
 
 use crate::conn::{Query as _, text, translate};
-use crate::ddl::quote;
+use crate::name::quoted;
 use crate::{Endpoint, Options};
 
 /// Returns what the role in `conn_string` lacks to write Teleport's table, and to follow its changes.
@@ -21,7 +21,7 @@ pub(crate) async fn findings(
         where r.rolname::pg_catalog.text = $1 group by r.oid, r.rolsuper, r.rolreplication";
     let pairs = storage["conn_string"].as_str().and_then(|text| text::read(text).ok()).unwrap_or_default();
     let Some((_, user)) = pairs.iter().rfind(|(key, _)| key == "user") else { return Ok(Vec::new()) };
-    let (table, role) = (if options.is_audit { "events" } else { "kv" }, quote(user));
+    let (table, role) = (if options.is_audit { "events" } else { "kv" }, quoted(user));
     let failed = |error| translate(&error, "read the rights of the auth servers' role");
     let client = endpoint.borrow().await?;
     let row = client.first_row(SQL, &[user, &table]).await.map_err(failed)?;
@@ -34,7 +34,7 @@ pub(crate) async fn findings(
     let must_follow = !options.is_audit && storage["change_feed_conn_string"].is_null();
     let found = [
         (!may_write).then(|| {
-            lacks(&format!("may not use table {table}"), format!("grant {} to {role};", quote(&endpoint.info().user)))
+            lacks(&format!("may not use table {table}"), format!("grant {} to {role};", quoted(&endpoint.info().user)))
         }),
         (must_follow && !may_follow)
             .then(|| lacks("may not follow changes", format!("alter role {role} replication;"))),

@@ -14,7 +14,7 @@ use tokio_postgres::{Client, Row};
 use crate::admin::head::{FLUSHED, column};
 use crate::admin::quoted;
 use crate::conn::{Query as _, QueryError, ReplicationConn, translate};
-use crate::ddl::literal;
+use crate::name::literal;
 use crate::wire::lsn::Lsn;
 
 /// The only output plugin that driftless reads.

@@ -13,7 +13,7 @@ use crate::admin::TableName;
 use crate::catalog::{self, Need, Pattern, Scope};
 use crate::conn::{Query as _, translate};
 use crate::shape::{Column, Generated, Shape};
-use crate::{ddl, sequence};
+use crate::{name, sequence};
 
 const ATTEMPT: &str = "look for data that is not copied";
 
@@ -159,7 +159,7 @@ async fn check_generated_column(
         let what = format!("the destination's table {table} lacks column {name:?}, which the source computes");
         return Ok(Some(Unseen::new(what, "")));
     }
-    let column = ddl::quote(name);
+    let column = name::quoted(name);
     let mut differ = 0;
     if count {
         let only = if theirs.partition_key.is_some() { "" } else { "only " };

@@ -1,6 +1,6 @@
 //! Reads table definitions from a server's catalog.
 //!
-//! Patterns select the tables. A definition says how to read a table's rows, and how to create the table elsewhere.
+//! Patterns select the tables. A definition says how to read a table's rows.
 //! This module refuses a table if it has no usable key, or if the server would not log its changes. One error names all
 //! refused tables. A partitioned table and its partitions count as one table.
 //!
@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Layout;
 pub use pattern::{Pattern, covers};
+pub(crate) use read::version;
 use tokio_postgres::Client;
 
 use crate::conn::Query as _;

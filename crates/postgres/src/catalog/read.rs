@@ -34,11 +34,8 @@ select c.oid, n.nspname::text, c.relname::text, c.relkind::text, c.relreplident:
           join pg_index r on r.indexrelid = a.relid where r.indrelid = c.oid and r.indisreplident) limit 1) k on true
     where p.isleaf and p.level > 0 and (l.relpersistence = 'u' or l.relreplident <> c.relreplident
       or l.relreplident = 'i' and k.indisreplident is not true)),
-  coalesce((select string_agg(quote_ident(o.name) || '=' || quote_literal(o.value), ', ' order by o.place)
-    from pg_options_to_table(c.reloptions) with ordinality as o(name, value, place)), ''),
   (select coalesce(string_agg(f.relfilenode::text, ' ' order by f.oid), '') from pg_class f
     where f.oid = any(array(select relid::oid from pg_partition_tree(c.oid)) || c.oid) and f.relfilenode not in (0, f.oid)),
-  array(select inhparent::regclass::text from pg_inherits where inhrelid = c.oid and not c.relispartition order by inhseqno),
   (select array[l.oid, l.relfilenode, l.reltoastrelid] from pg_class l where l.oid = coalesce(
     (select relid::oid from pg_partition_tree(c.oid) where isleaf order by 1 limit 1), c.oid))
 from pg_class c join pg_namespace n on n.oid = c.relnamespace
@@ -51,8 +48,6 @@ with tab as materialized (
 select a.attrelid, a.attnum, a.attname::text, a.atttypid, a.atttypmod, format_type(a.atttypid, a.atttypmod),
   a.attnotnull, nullif(a.attidentity, '')::text, nullif(a.attgenerated, '')::text, pg_get_expr(d.adbin, d.adrelid),
   case when a.attcollation <> t.typcollation then quote_ident(cn.nspname) || '.' || quote_ident(co.collname) end,
-  case when a.attstorage <> t.typstorage then case a.attstorage
-    when 'p' then 'plain' when 'e' then 'external' when 'x' then 'extended' else 'main' end end,
   getdatabaseencoding() = 'UTF8' and coalesce(co.oid in (950, 951) or co.collname = 'ucs_basic'
     or co.collprovider = 'b' or co.oid = 100 and (
       coalesce(to_jsonb(db)->>'datlocprovider', 'c') = 'b'
@@ -81,28 +76,25 @@ select conrelid, conname::text, contype::text, pg_get_constraintdef(oid)
 from pg_constraint where conrelid = any($1) and contype in ('p', 'u', 'c', 'x') order by conrelid, contype <> 'p', conname";
 
 const SEQUENCES: &str = "
-select a.attrelid, a.attname::text, n.nspname::text, c.relname::text, bool_or(d.kind = 'i'), bool_or(d.kind in ('a', 'i')),
-  format_type(q.seqtypid, null), q.seqstart, q.seqincrement, q.seqmin, q.seqmax, q.seqcache, q.seqcycle,
+select a.attrelid, a.attname::text, n.nspname::text, c.relname::text, q.seqstart, q.seqincrement, q.seqmin, q.seqmax,
   coalesce(bool_and(has_schema_privilege(n.oid, 'usage') and has_sequence_privilege(c.oid, 'select')), false)
 from (
-    select refobjid as tab, refobjsubid as att, objid as seq, deptype::text as kind from pg_depend
+    select refobjid as tab, refobjsubid as att, objid as seq from pg_depend
     where classid = 'pg_class'::regclass and refclassid = 'pg_class'::regclass and deptype in ('a', 'i')
   union all
-    select ad.adrelid, ad.adnum, refobjid, 'n' from pg_depend join pg_attrdef ad on ad.oid = objid
+    select ad.adrelid, ad.adnum, refobjid from pg_depend join pg_attrdef ad on ad.oid = objid
     where classid = 'pg_attrdef'::regclass and refclassid = 'pg_class'::regclass and deptype = 'n') d
   join pg_class c on c.oid = d.seq and c.relkind = 'S'
   join pg_namespace n on n.oid = c.relnamespace
   join pg_sequence q on q.seqrelid = c.oid
   join pg_attribute a on a.attrelid = d.tab and a.attnum = d.att
 where d.tab = any($1)
-group by a.attrelid, a.attnum, a.attname, n.nspname, c.relname, q.seqtypid, q.seqstart, q.seqincrement, q.seqmin, q.seqmax,
-  q.seqcache, q.seqcycle
+group by a.attrelid, a.attnum, a.attname, n.nspname, c.relname, q.seqstart, q.seqincrement, q.seqmin, q.seqmax
 order by a.attrelid, a.attnum";
 
 /// Finds standalone sequences, which no column owns or uses. Returns the same columns as [`SEQUENCES`].
 const FREE: &str = "
-select 0::oid, ''::text, n.nspname::text, c.relname::text, false, false, format_type(q.seqtypid, null), q.seqstart,
-  q.seqincrement, q.seqmin, q.seqmax, q.seqcache, q.seqcycle,
+select 0::oid, ''::text, n.nspname::text, c.relname::text, q.seqstart, q.seqincrement, q.seqmin, q.seqmax,
   has_schema_privilege(n.oid, 'usage') and has_sequence_privilege(c.oid, 'select')
 from pg_sequence q join pg_class c on c.oid = q.seqrelid join pg_namespace n on n.oid = c.relnamespace
 where c.relpersistence <> 't' and n.nspname !~ '^pg_' and n.nspname not in ('information_schema', 'driftless')
@@ -110,25 +102,6 @@ where c.relpersistence <> 't' and n.nspname !~ '^pg_' and n.nspname not in ('inf
   and not exists (select from pg_depend where refclassid = 'pg_class'::regclass and refobjid = c.oid
     and classid = 'pg_attrdef'::regclass)
 order by 3, 4";
-
-/// Finds the extensions on which the tables `$1` depend, for example because a default calls an extension's function.
-const EXTENSIONS: &str = "
-with part as materialized (
-    select adrelid as tab, 'pg_attrdef'::regclass::oid as class, oid from pg_attrdef where adrelid = any($1)
-  union all
-    select conrelid, 'pg_constraint'::regclass, oid from pg_constraint where conrelid = any($1) and contype <> 'f'
-  union all
-    select indrelid, 'pg_class'::regclass, indexrelid from pg_index where indrelid = any($1)
-  union all
-    select oid, 'pg_class'::regclass, oid from pg_class where oid = any($1)),
-  brought as materialized (
-    select d.classid, d.objid, e.extname::text as name, n.nspname::text as schema
-    from pg_depend d join pg_extension e on e.oid = d.refobjid join pg_namespace n on n.oid = e.extnamespace
-    where d.deptype = 'e')
-select distinct part.tab, brought.name, brought.schema
-from brought join pg_depend d on d.refclassid = brought.classid and d.refobjid = brought.objid
-  join part on part.class = d.classid and part.oid = d.objid
-order by 1, 2";
 
 const NAMES: &str = "
 select c.oid, n.nspname::text, c.relname::text, c.relkind::text, c.relispartition,
@@ -156,7 +129,7 @@ async fn one(client: &Client, sql: &str) -> Result<Row> {
 }
 
 /// Returns `server_version_num`.
-pub(super) async fn version(client: &Client) -> Result<u32> {
+pub(crate) async fn version(client: &Client) -> Result<u32> {
     let row = one(client, "select current_setting('server_version_num')::int4").await?;
     Ok(get::<i32>(&row, 0)?.unsigned_abs())
 }
@@ -294,17 +267,16 @@ pub(super) async fn tables(client: &Client, tables: Selection<'_>, need: Need) -
         "select set_config('driftless.kv', format('{%s}', to_regclass('kv')::oid), true); set local search_path to ''",
     );
     let ask = |sql| tables.query(client, sql, &[]);
-    let (columns, indexes, constraints, sequences, extensions, tables, types) = tokio::join!(
+    let (columns, indexes, constraints, sequences, tables, types) = tokio::join!(
         ask(COLUMNS),
         ask(INDEXES),
         ask(CONSTRAINTS),
         ask(SEQUENCES),
-        ask(EXTENSIONS),
         ask(TABLES),
         Types::read(client, tables)
     );
-    let (columns, indexes, constraints, sequences, extensions, tables, types) =
-        (columns?, indexes?, constraints?, sequences?, extensions?, tables?, types?);
+    let (columns, indexes, constraints, sequences, tables, types) =
+        (columns?, indexes?, constraints?, sequences?, tables?, types?);
     let mut parts: BTreeMap<u32, Parts> = BTreeMap::new();
     let of = |row: &Row| get::<u32>(row, 0);
     for row in &columns {
@@ -320,9 +292,6 @@ pub(super) async fn tables(client: &Client, tables: Selection<'_>, need: Need) -
     for row in &sequences {
         parts.entry(of(row)?).or_default().shape.sequences.push(sequence(row)?);
     }
-    for row in &extensions {
-        parts.entry(of(row)?).or_default().shape.extensions.push((get(row, 1)?, get(row, 2)?));
-    }
     let mut found = Found::default();
     for row in &tables {
         match parts.remove(&of(row)?).unwrap_or_default().finish(row, need)? {
@@ -336,7 +305,7 @@ pub(super) async fn tables(client: &Client, tables: Selection<'_>, need: Need) -
 /// Reads the sequences that the tables `oids` use, and whether this role may read each.
 pub(super) async fn sequences(client: &Client, oids: &[u32]) -> Result<Vec<(Sequence, bool)>> {
     let rows = query(client, SEQUENCES, &[&oids]).await?;
-    rows.iter().map(|row| Ok((sequence(row)?, get(row, 13)?))).collect()
+    rows.iter().map(|row| Ok((sequence(row)?, get(row, 8)?))).collect()
 }
 
 /// Reads the sequences that the patterns cover and that belong to no column, and whether this role may read each.
@@ -345,7 +314,7 @@ pub(super) async fn free_sequences(client: &Client, patterns: &[Pattern]) -> Res
         return Ok(Vec::new());
     }
     let rows = query(client, FREE, &[]).await?;
-    let mut all: Vec<_> = rows.iter().map(|row| Ok((sequence(row)?, get(row, 13)?))).collect::<Result<_>>()?;
+    let mut all: Vec<_> = rows.iter().map(|row| Ok((sequence(row)?, get(row, 8)?))).collect::<Result<_>>()?;
     all.retain(|(one, _)| covers(patterns, &one.schema, &one.name));
     Ok(all)
 }
@@ -375,11 +344,10 @@ impl Parts {
             not_null: get(row, 6)?,
             identity: identity.and_then(|letter| letter.chars().next()),
             default: get(row, 9)?,
-            older: get(row, 13)?,
-            altered: u32::try_from(get::<i64>(row, 14)?).unwrap_or_default(),
+            older: get(row, 12)?,
+            altered: u32::try_from(get::<i64>(row, 13)?).unwrap_or_default(),
             collation: get(row, 10)?,
-            storage: get(row, 11)?,
-            bytewise: get(row, 12)?,
+            bytewise: get(row, 11)?,
             binary: false,
             sendable: base.send.is_some(),
             output: base.output.clone(),
@@ -389,7 +357,7 @@ impl Parts {
             base_oid,
             array_oid: base.array,
         };
-        types.add_needed(type_oid, &mut self.shape.types, &mut self.shape.unsupported);
+        types.add_needed(type_oid, &mut self.shape.types);
         if let Some(generated) = generated {
             self.shape.generated.push(Generated { column, is_virtual: generated == "v" });
         } else {
@@ -441,10 +409,8 @@ impl Parts {
         shape.unlogged = get(row, 5)?;
         shape.partition_key = get(row, 6)?;
         shape.partitions = get(row, 7)?;
-        shape.options = get(row, 9)?;
-        shape.rewritten = get(row, 10)?;
-        shape.parents = get(row, 11)?;
-        shape.heap = get::<Vec<u32>>(row, 12)?.try_into().unwrap_or_default();
+        shape.rewritten = get(row, 9)?;
+        shape.heap = get::<Vec<u32>>(row, 10)?.try_into().unwrap_or_default();
         shape.portable = !not_portable;
         let partition_fixes: Vec<String> = get(row, 8)?;
         let key = match key::choose(&shape, &candidates, &partition_fixes, need == Need::Tail) {
@@ -464,14 +430,9 @@ fn sequence(row: &Row) -> Result<Sequence> {
         column: get(row, 1)?,
         schema: get(row, 2)?,
         name: get(row, 3)?,
-        identity: get(row, 4)?,
-        owned: get(row, 5)?,
-        type_name: get(row, 6)?,
-        start: get(row, 7)?,
-        increment: get(row, 8)?,
-        min: get(row, 9)?,
-        max: get(row, 10)?,
-        cache: get(row, 11)?,
-        cycle: get(row, 12)?,
+        start: get(row, 4)?,
+        increment: get(row, 5)?,
+        min: get(row, 6)?,
+        max: get(row, 7)?,
     })
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use driftless_core::error::Result;
 use tokio_postgres::Client;
 
-use super::super::name;
 use super::super::shape::{UserType, UserTypeKind};
 use super::read::{Selection, get, letter};
 
@@ -19,18 +18,10 @@ const NAMES_BY_OID: [u32; 11] = [24, 2202, 2203, 2204, 2205, 2206, 3734, 3769, 4
 const SQL: &str = "
 select t.oid, n.nspname::text, t.typname::text, t.typtype::text, t.typcategory::text, t.typelem, t.typbasetype,
   quote_ident(n.nspname) || '.' || quote_ident(t.typname), quote_ident(fn.nspname) || '.' || quote_ident(f.proname),
-  format_type(t.typbasetype, t.typtypmod), t.typnotnull, t.typdefault,
-  case when t.typtype = 'd' and t.typcollation <> b.typcollation
-    then quote_ident(cn.nspname) || '.' || quote_ident(co.collname) end,
   coalesce((select r.rngsubtype from pg_range r where r.rngtypid = t.oid
     or to_jsonb(r)->>'rngmultitypid' = t.oid::text), 0::oid),
-  (select e.extname::text from pg_depend d join pg_extension e on e.oid = d.refobjid
-    where d.classid = 'pg_type'::regclass and d.objid = t.oid and d.deptype = 'e'
-      and d.refclassid = 'pg_extension'::regclass limit 1),
+  exists (select from pg_depend d where d.classid = 'pg_type'::regclass and d.objid = t.oid and d.deptype = 'e'),
   array(select e.enumlabel::text from pg_enum e where e.enumtypid = t.oid order by e.enumsortorder),
-  array(select c.conname::text from pg_constraint c where c.contypid = t.oid and c.contype = 'c' order by c.conname),
-  array(select pg_get_constraintdef(c.oid) from pg_constraint c
-    where c.contypid = t.oid and c.contype = 'c' order by c.conname),
   array(select a.attname::text from pg_attribute a
     where a.attrelid = t.typrelid and a.attnum > 0 and not a.attisdropped order by a.attnum),
   array(select format_type(a.atttypid, a.atttypmod) from pg_attribute a
@@ -49,9 +40,6 @@ from pg_type t
   join pg_namespace n on n.oid = t.typnamespace
   join pg_proc f on f.oid = t.typoutput
   join pg_namespace fn on fn.oid = f.pronamespace
-  left join pg_type b on b.oid = t.typbasetype
-  left join pg_collation co on co.oid = t.typcollation
-  left join pg_namespace cn on cn.oid = co.collnamespace
 where t.oid = any($2 || array(select atttypid from pg_attribute where attrelid = any($1) and attnum > 0))";
 
 /// A type, as the catalog describes it.
@@ -72,11 +60,10 @@ pub(crate) struct Type {
     pub output: String,
     /// The function that returns the binary form, if there is one.
     pub send: Option<String>,
-    pub extension: Option<String>,
     /// The subtype of a range or multirange.
     pub subtype: u32,
     pub fields: Vec<u32>,
-    /// How to create the type; `None` if driftless cannot.
+    /// `None` unless it is an enum or a composite type outside of extensions.
     pub definition: Option<UserTypeKind>,
 }
 
@@ -131,61 +118,32 @@ impl Types {
         }
     }
 
-    /// Adds the type `oid` to `types`, after the types that it depends on. Skips built-in types. If driftless cannot
-    /// create a type, adds a description of that type to `unsupported` instead.
-    pub(crate) fn add_needed(&self, oid: u32, types: &mut Vec<UserType>, unsupported: &mut Vec<String>) {
-        let Some(one) = self.0.get(&oid) else { return };
-        if one.schema == "pg_catalog" || one.schema == "information_schema" {
+    /// Adds the enums and composite types of which the type `oid` consists to `types`, each after those that it needs.
+    pub(crate) fn add_needed(&self, oid: u32, types: &mut Vec<UserType>) {
+        let Some(one) = self.0.get(&oid).filter(|one| !["pg_catalog", "information_schema"].contains(&&*one.schema))
+        else {
             return;
-        }
-        if one.category == 'A' && one.element != 0 && one.kind == 'b' {
-            return self.add_needed(one.element, types, unsupported);
-        }
-        if types.iter().any(|known| known.schema == one.schema && known.name == one.name) {
-            return;
-        }
-        let push = |kind, types: &mut Vec<UserType>| {
-            types.push(UserType { oid, schema: one.schema.clone(), name: one.name.clone(), kind });
         };
-        if let Some(extension) = &one.extension {
-            return push(UserTypeKind::Extension(extension.clone()), types);
+        if types.iter().any(|known| known.oid == oid) {
+            return;
         }
-        for part in one.fields.iter().chain([&one.base, &one.subtype]) {
-            self.add_needed(*part, types, unsupported);
+        for part in one.fields.iter().chain([&one.element, &one.base, &one.subtype]) {
+            self.add_needed(*part, types);
         }
-        match &one.definition {
-            Some(kind) => push(kind.clone(), types),
-            None => {
-                let what = match one.kind {
-                    'r' | 'm' => "range type",
-                    'c' => "row type of a table",
-                    _ => "base type",
-                };
-                let description = format!("the {what} {}", name::text(&one.schema, &one.name));
-                if !unsupported.contains(&description) {
-                    unsupported.push(description);
-                }
-            }
-        }
+        let (schema, name) = (one.schema.clone(), one.name.clone());
+        types.extend(one.definition.clone().map(|kind| UserType { oid, schema, name, kind }));
     }
 }
 
 fn of_row(row: &tokio_postgres::Row) -> Result<Type> {
-    let kind = letter(row, 3)?;
-    let zip = |names: Vec<String>, definitions: Vec<String>| names.into_iter().zip(definitions);
-    let standalone: bool = get(row, 21)?;
+    let (kind, is_of_extension, is_standalone) = (letter(row, 3)?, get(row, 10)?, get(row, 15)?);
     let definition = match kind {
-        'e' => Some(UserTypeKind::Enum(get(row, 15)?)),
-        'd' => Some(UserTypeKind::Domain {
-            base: get(row, 9)?,
-            collation: get(row, 12)?,
-            not_null: get(row, 10)?,
-            default: get(row, 11)?,
-            checks: zip(get(row, 16)?, get(row, 17)?).collect(),
-        }),
-        'c' if standalone => {
-            let collations: Vec<Option<String>> = get(row, 24)?;
-            let fields = zip(get(row, 18)?, get(row, 19)?).zip(collations);
+        _ if is_of_extension => None,
+        'e' => Some(UserTypeKind::Enum(get(row, 11)?)),
+        'c' if is_standalone => {
+            let (names, kinds, collations): (Vec<String>, Vec<String>, Vec<_>) =
+                (get(row, 12)?, get(row, 13)?, get(row, 18)?);
+            let fields = names.into_iter().zip(kinds).zip(collations);
             Some(UserTypeKind::Composite(fields.map(|((name, kind), collation)| (name, kind, collation)).collect()))
         }
         _ => None,
@@ -199,11 +157,10 @@ fn of_row(row: &tokio_postgres::Row) -> Result<Type> {
         base: get(row, 6)?,
         sql: get(row, 7)?,
         output: get(row, 8)?,
-        send: get(row, 23)?,
-        subtype: get(row, 13)?,
-        extension: get(row, 14)?,
-        fields: get(row, 20)?,
-        array: get(row, 22)?,
+        send: get(row, 17)?,
+        subtype: get(row, 9)?,
+        fields: get(row, 14)?,
+        array: get(row, 16)?,
         definition,
     })
 }

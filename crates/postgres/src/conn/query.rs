@@ -25,6 +25,7 @@ macro_rules! parameters {
 
 parameters! {
     BOOL: bool;
+    BYTEA_ARRAY: Vec<Vec<u8>>;
     INT4: i32, Option<i32>;
     INT8: i64, Option<i64>;
     OID: u32;

@@ -8,7 +8,6 @@ use tempfile::NamedTempFile;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
-use super::MANUAL;
 use super::toc::{self, Entry};
 use crate::Endpoint;
 use crate::name::TableName;
@@ -35,7 +34,7 @@ fn command(program: &str) -> Command {
 
 fn cannot_run(error: std::io::Error) -> Error {
     Error::config(format!(
-        "cannot run pg_dump and pg_restore with temporary files: {error}; install PostgreSQL's client programs, or {MANUAL}"
+        "cannot run pg_dump and pg_restore with temporary files: {error}; install PostgreSQL's client programs"
     ))
 }
 
@@ -48,7 +47,7 @@ async fn output(command: &mut Command) -> Result<String> {
     let why =
         said.lines().find(|line| line.contains("error: ")).map_or_else(|| output.status.to_string(), str::to_owned);
     let fault = if why.contains("permission denied") { Fault::Refused } else { Fault::Transient };
-    Err(Error::new(fault, format!("cannot read the schema: {why}; if this lasts, {MANUAL}")))
+    Err(Error::new(fault, format!("cannot read the schema: {why}; correct that")))
 }
 
 /// Fails unless the programs can read a server of the version `major`.
@@ -57,7 +56,7 @@ pub(super) async fn require_version(major: i32) -> Result<()> {
     match said.split(|c: char| !c.is_ascii_digit()).find_map(|digits| digits.parse::<i32>().ok()) {
         Some(own) if own < major => Err(Error::config(format!(
             "cannot copy the schema: pg_dump has version {own}, and a server has {major}; put newer client programs on \
-             the PATH, or {MANUAL}"
+             the PATH"
         ))),
         _ => Ok(()),
     }

@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::toc::Entry;
-use crate::ddl::{self, quote};
-use crate::name::TableName;
-use crate::shape::{Column, Shape};
+use crate::name::{self, TableName, quoted};
+use crate::shape::{Column, Generated, Shape};
 use crate::writer::types;
 
 /// Returns a part of a definition in a form that outlasts a restore. A server prints an expression that it has printed
@@ -32,6 +31,11 @@ pub(super) fn is_alike(source: &Entry, sink: &Entry, is_same_version: bool) -> b
         "ACL" => only_in(source, sink).chain(only_in(sink, source)).next().is_none(),
         _ => lines(source) == lines(sink),
     }
+}
+
+/// Whether restoring `source` is all that it takes to make the sides alike.
+pub(super) fn is_addition(source: &Entry, sink: Option<&Entry>) -> bool {
+    sink.is_none_or(|sink| source.kind == "COMMENT" || source.kind == "ACL" && only_in(sink, source).next().is_none())
 }
 
 fn only_in<'e>(one: &'e Entry, other: &'e Entry) -> impl Iterator<Item = &'e str> {
@@ -65,7 +69,7 @@ pub(super) fn in_place(source: &Entry, sink: &Entry) -> Option<String> {
             let drops =
                 old.difference(&new).filter_map(|check| Some(format!("DROP {}", check.split_once(" CHECK ")?.0)));
             let all = drops.chain(new.difference(&old).map(|check| format!("ADD {check}")));
-            let name = ddl::qualified(&source.schema, &source.name);
+            let name = name::qualified(&source.schema, &source.name);
             all.map(|action| format!("ALTER DOMAIN {name} {action};")).collect::<Vec<_>>().join("\n")
         }
         _ if !new.is_empty() && new.iter().all(|line| line.starts_with("ALTER ") && line.ends_with(';')) => {
@@ -88,9 +92,9 @@ fn relabel(source: &Entry, sink: &Entry) -> Option<String> {
             entry.sql.lines().filter_map(|line| line.trim_end_matches(',').strip_prefix("    '")?.strip_suffix('\''));
         quoted.map(|label| label.replace("''", "'")).collect::<Vec<_>>()
     });
-    let name = ddl::qualified(&source.schema, &source.name);
+    let name = name::qualified(&source.schema, &source.name);
     let added = types::additions(&name, &new, &old).ok().filter(|_| new != old)?;
-    let aside = format!("alter type {name} rename to {}", quote(&format!("old_{}_{}", sink.oid, sink.name)));
+    let aside = format!("alter type {name} rename to {}", quoted(&format!("old_{}_{}", sink.oid, sink.name)));
     Some(if added.is_empty() { aside } else { added.join("; ") } + ";")
 }
 
@@ -127,7 +131,7 @@ pub(crate) fn to_fit(source: &Shape, sink: &Shape) -> Option<String> {
     let mut lost: Vec<_> = sink.columns.iter().filter(|column| !is_common(column)).collect();
     let mut all = Vec::new();
     for column in &source.columns {
-        let (name, kind) = (quote(&column.name), &column.type_name);
+        let (name, kind) = (quoted(&column.name), &column.type_name);
         let is_twin = |old: &&Column| old.type_name == *kind && place(sink, old) == place(source, column);
         all.push(match (sink.column(&column.name).map(|at| &sink.columns[at]), lost.iter().position(is_twin)) {
             (Some(other), _) if other.type_name == *kind => continue,
@@ -138,13 +142,13 @@ pub(crate) fn to_fit(source: &Shape, sink: &Shape) -> Option<String> {
                 before.chain([retype]).chain(after).collect::<Vec<_>>().join(", ")
             }
             _ if sink.generated_column(&column.name).is_some() => format!("alter {name} drop expression"),
-            (None, Some(old)) => format!("rename {} to {name}", quote(&lost.remove(old).name)),
-            (None, None) => format!("add {name} {kind}{}", ddl::collate(column.collation.as_deref())),
+            (None, Some(old)) => format!("rename {} to {name}", quoted(&lost.remove(old).name)),
+            (None, None) => format!("add {name} {kind}{}", name::collate(column.collation.as_deref())),
         });
     }
     let required =
         lost.iter().filter(|column| column.not_null && column.default.is_none() && column.identity.is_none());
-    all.extend(required.map(|column| format!("drop {} cascade", quote(&column.name))));
+    all.extend(required.map(|column| format!("drop {} cascade", quoted(&column.name))));
     let all: Vec<_> = all.iter().map(|action| format!("alter table {} {action};", source.table_name())).collect();
     (!all.is_empty()).then(|| all.join(" "))
 }
@@ -155,12 +159,12 @@ pub(crate) fn rekey(source: &Shape, sink: &Shape) -> Option<String> {
         return source.indexes.iter().find(|one| one.name == source.key_index).map(|one| one.definition.clone() + ";");
     };
     let old = sink.constraints.iter().filter(|one| one.name == key.name || (one.kind, key.kind) == ('p', 'p'));
-    let old: Vec<_> = old.map(|one| format!("drop constraint {} cascade, ", quote(&one.name))).collect();
+    let old: Vec<_> = old.map(|one| format!("drop constraint {} cascade, ", quoted(&one.name))).collect();
     Some(format!(
         "alter table {} {}add constraint {} {};",
         source.table_name(),
         old.concat(),
-        quote(&key.name),
+        quoted(&key.name),
         key.definition
     ))
 }
@@ -174,7 +178,7 @@ pub(super) fn alterations(source: &Shape, sink: &Shape) -> Option<String> {
     for (from, to, is_new) in [(sink, source, false), (source, sink, true)] {
         let checks = from.constraints.iter().filter(|one| one.kind == 'c');
         for check in checks.filter(|one| to.constraints.iter().all(|other| other.name != one.name)) {
-            let name = quote(&check.name);
+            let name = quoted(&check.name);
             all.push(if is_new {
                 format!("add constraint {name} {}", check.definition)
             } else {
@@ -183,7 +187,7 @@ pub(super) fn alterations(source: &Shape, sink: &Shape) -> Option<String> {
         }
     }
     for column in &source.columns {
-        let (name, other) = (quote(&column.name), &sink.columns[sink.column(&column.name)?]);
+        let (name, other) = (quoted(&column.name), &sink.columns[sink.column(&column.name)?]);
         if column.default != other.default {
             let how = column
                 .default
@@ -201,9 +205,15 @@ pub(super) fn alterations(source: &Shape, sink: &Shape) -> Option<String> {
     let dropped = sink
         .all_columns()
         .filter(|one| source.all_columns().all(|other| other.name != one.name) || !is_kept(&one.name));
-    all.extend(dropped.map(|column| format!("drop {} cascade", quote(&column.name))));
+    all.extend(dropped.map(|column| format!("drop {} cascade", quoted(&column.name))));
     let added = source.generated.iter().filter(|one| !is_kept(&one.column.name));
-    all.extend(added.map(|one| format!("add {}", ddl::column_definition(source, &one.column))));
+    all.extend(added.map(|Generated { column, is_virtual }| {
+        let (name, collation) = (quoted(&column.name), name::collate(column.collation.as_deref()));
+        let (formula, kind) =
+            (column.default.as_deref().unwrap_or_default(), if *is_virtual { "virtual" } else { "stored" });
+        let required = if column.not_null { " not null" } else { "" };
+        format!("add {name} {}{collation} generated always as ({formula}) {kind}{required}", column.type_name)
+    }));
     (!all.is_empty()).then(|| format!("alter table {} {};", source.table_name(), all.join(", ")))
 }
 

@@ -6,6 +6,7 @@
 
 mod archive;
 pub(crate) mod diff;
+pub(crate) mod script;
 mod tables;
 mod toc;
 
@@ -96,10 +97,10 @@ impl DumpCache {
         &self,
         client: &Client,
         own: &Relations,
-        all: &Inventory,
+        is_replicated: &(dyn Fn(&TableName) -> bool + Sync),
         patterns: &[Pattern],
     ) -> Result<(Arc<Archive>, i32)> {
-        let (with, without): (Vec<_>, Vec<_>) = own.iter().partition(|(name, _)| all.is_replicated(name));
+        let (with, without): (Vec<_>, Vec<_>) = own.iter().partition(|(name, _)| is_replicated(name));
         let rows: Vec<_> = CATALOGS.split(' ').map(|name| format!("select xmin from pg_{name}")).collect();
         let rows = rows.join(" union all ");
         let sql = format!(
@@ -183,10 +184,12 @@ impl Schema {
 
     async fn dump(&self, session: &Session, all: &Inventory) -> Result<Dumps> {
         let client = self.source.0.borrow().await?;
+        let is_replicated = |name: &TableName| all.is_replicated(name);
         let ((source, from), (sink, to)) = tokio::try_join!(
-            Box::pin(self.source.get(&client, &all.source, all, &self.patterns)),
-            Box::pin(self.sink.get(&session.client, &all.sink, all, &self.patterns))
-        )?;
+            Box::pin(self.source.get(&client, &all.source, &is_replicated, &self.patterns)),
+            Box::pin(self.sink.get(&session.client, &all.sink, &is_replicated, &self.patterns))
+        )
+        .map_err(|error| Error::new(error.fault(), format!("{error}, or {MANUAL}")))?;
         client.give_back();
         Ok(Dumps { source, sink, is_same_version: from == to })
     }
@@ -320,12 +323,14 @@ impl Schema {
     }
 
     /// Returns how the destination differs from what it should have at `stage`, with statements. These are errors,
-    /// unless they concern tables that the operator has created.
+    /// unless they concern tables that the operator has created. Unless it `counts_additions`, leaves out what
+    /// [`Self::restore`] would bring.
     pub(crate) async fn differences(
         &self,
         session: &Session,
         shapes: &[Arc<Shape>],
         stage: Stage,
+        counts_additions: bool,
     ) -> Result<Vec<Finding>> {
         let all = self.inventory(session, shapes).await?;
         let (dumps, counterparts) = (
@@ -362,7 +367,8 @@ impl Schema {
             };
             list.push(Finding::new(level, format!("only the destination has {extra}"), advice));
         }
-        for (entry, there) in dumps.pairs(session, stage) {
+        let pairs = dumps.pairs(session, stage).into_iter();
+        for (entry, there) in pairs.filter(|(entry, there)| counts_additions || !diff::is_addition(entry, *there)) {
             let Some(there) = there else {
                 found.push(Finding::new(level(&ours, entry), format!("the destination lacks {entry}"), &entry.sql));
                 continue;

@@ -10,8 +10,8 @@ use tokio_postgres::Client;
 
 use super::{Stage, failed};
 use crate::conn::Query as _;
-use crate::ddl::quote;
 use crate::name::TableName;
+use crate::name::quoted;
 use crate::shape::Shape;
 use crate::writer::session::get;
 
@@ -136,7 +136,7 @@ impl Inventory {
             if let Some((old, _)) = self.orphans().find(|(_, one)| owner.contains(&one.oid)) {
                 let record = "insert into driftless.made_table values ($1, true) on conflict do nothing";
                 sink.rows(record, &[&name.text()]).await.map_err(failed)?;
-                sink.batch_execute(&format!("alter table {old} rename to {}", quote(&name.name)))
+                sink.batch_execute(&format!("alter table {old} rename to {}", quoted(&name.name)))
                     .await
                     .map_err(failed)?;
                 tracing::info!(from = old.text(), to = name.text(), "renamed a table in the destination");
@@ -158,7 +158,7 @@ impl Inventory {
             let within =
                 source.value("select coalesce(pg_get_partition_constraintdef($1), 'false')", &[&one.oid]).await;
             let within: String = within.map_err(failed)?;
-            let columns: Vec<_> = self.shapes[&one.root].columns.iter().map(|column| quote(&column.name)).collect();
+            let columns: Vec<_> = self.shapes[&one.root].columns.iter().map(|column| quoted(&column.name)).collect();
             let columns = columns.join(", ");
             let sql = format!(
                 "delete from {name}; with moved as (delete from {parent} where {within} returning {columns}) \

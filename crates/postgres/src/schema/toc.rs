@@ -1,7 +1,7 @@
 //! The table of contents (TOC) of a schema's archive, and which of its entries belong to a pipeline. Pure.
 //!
-//! The format is that of `_printTocEntry` in `pg_backup_archiver.c`. Invariant: the SQL in here is only compared and
-//! shown. `pg_restore` runs entries by their numbers, so no text of the source can become a statement of its own.
+//! The format is that of `_printTocEntry` in `pg_backup_archiver.c`. Invariant: the SQL in here never goes through
+//! `psql`, so no text of the source can become a command of this machine.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -108,12 +108,8 @@ impl std::fmt::Display for Entry {
 pub(super) fn parse(script: &str) -> Result<Vec<Entry>> {
     let mut seen = BTreeSet::new();
     let all = script.split(MARKER).skip(1).map(|text| Entry::parse(text).filter(|entry| seen.insert(entry.id)));
-    all.collect::<Option<_>>().ok_or_else(|| {
-        Error::config(format!(
-            "cannot read the output of pg_restore: the head of an entry is malformed; {}",
-            super::MANUAL
-        ))
-    })
+    let malformed = || Error::config("cannot read the output of pg_restore: the head of an entry is malformed");
+    all.collect::<Option<_>>().ok_or_else(malformed)
 }
 
 /// Returns the numbers of the entries that `is_root` accepts, and of all that depend on them.

@@ -24,12 +24,17 @@ pub(crate) async fn align(destination: &Destination, tables: &[Arc<Table>], how:
     let counterpart = |shape: &Shape| there.iter().find(|one| (&one.schema, &one.name) == (&shape.schema, &shape.name));
     // Only the engine may create a table, because it then copies the rows.
     shapes.retain(|shape| counterpart(shape).is_some());
+    if how == Alignment::DryRun {
+        shapes.retain(|shape| {
+            counterpart(shape).is_some_and(|other| !has_new_column(shape, other) && !has_other_type(shape, other))
+        });
+    }
     if shapes.is_empty() {
         return Ok(Vec::new());
     }
     let (stage, mut found) = (if how == Alignment::Live { Stage::Live } else { Stage::Consistent }, Vec::new());
     let mut note = |result: Result<bool>| match result {
-        Err(error) if matches!(error.fault(), Fault::Config | Fault::Refused) => {
+        Err(error) if matches!(error.fault(), Fault::Config | Fault::Refused | Fault::PositionLost) => {
             found.push(Finding::of_error(&error));
             Ok(())
         }
@@ -39,20 +44,16 @@ pub(crate) async fn align(destination: &Destination, tables: &[Arc<Table>], how:
             }
         }),
     };
-    if how != Alignment::Compare {
+    if matches!(how, Alignment::Replica | Alignment::Live) {
         build::lock_tables(&session).await?;
         // The stream brings a new column or label only with the next row.
         for (shape, other) in shapes.iter().filter_map(|shape| Some((shape, counterpart(shape)?))) {
-            if shape.columns.iter().any(|column| other.column(&column.name).is_none())
+            if has_new_column(shape, other)
                 && let Some(target) = Target::find(&session, &shape.schema, &shape.name).await?
             {
                 note(widen::widen(&session, destination, &target, shape).await)?;
             }
-            if shape
-                .types
-                .iter()
-                .any(|one| other.types.iter().any(|known| known.name == one.name && known.kind != one.kind))
-            {
+            if has_other_type(shape, other) {
                 note(types::extend(&session, shape).await)?;
             }
         }
@@ -65,6 +66,14 @@ pub(crate) async fn align(destination: &Destination, tables: &[Arc<Table>], how:
         note(restored.map(|refused| refused.is_some()))?;
         schema.set_new_sequences(&session, &shapes).await?;
     }
-    found.extend(schema.differences(&session, &shapes, stage).await?);
+    found.extend(schema.differences(&session, &shapes, stage, how != Alignment::DryRun).await?);
     Ok(found)
+}
+
+fn has_new_column(source: &Shape, sink: &Shape) -> bool {
+    source.columns.iter().any(|column| sink.column(&column.name).is_none())
+}
+
+fn has_other_type(source: &Shape, sink: &Shape) -> bool {
+    source.types.iter().any(|one| sink.types.iter().any(|known| known.name == one.name && known.kind != one.kind))
 }

@@ -7,7 +7,6 @@
 //! - `driftless.made_table` records each table that driftless created, and whether the table still lacks its keys. So
 //!   the next run finishes what an interrupted run began.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
@@ -15,20 +14,20 @@ use driftless_core::model::{Finding, Layout, Table};
 use futures_util::future::join_all;
 use tokio_postgres::error::SqlState;
 
+use crate::audit;
 use crate::conn::{Query as _, translate};
 use crate::schema::Stage;
 use crate::shape::Shape;
-use crate::sink::dry_run::dry_run;
-use crate::sink::names;
+use crate::sink::create::{self, dry_run};
 use crate::sink::survey::{Next, Survey};
+use crate::sink::{names, teleport};
 use crate::writer::destination::Destination;
 use crate::writer::locks;
 use crate::writer::session::Session;
 use crate::writer::target::Target;
 use crate::writer::widen::unfilled;
-use crate::{audit, ddl};
 
-/// Returns the tables that were dropped, or that got a column without its values: see
+/// Returns the tables that were dropped, or that have a column without its values: see
 /// [`driftless_core::sink::Sink::lost`].
 ///
 /// # Errors
@@ -41,6 +40,7 @@ pub(crate) async fn lost(destination: &Destination, tables: &[Arc<Table>]) -> Re
     }
     let session = Session::for_schema(destination).await?;
     let shapes = shapes(tables)?;
+    destination.load_fits(&session.client).await?;
     for (shape, target) in shapes.iter().zip(targets(&session, &shapes).await) {
         let (target, before) =
             (target.map_err(|error| error.in_tables([shape.full_name()]))?, destination.fitted(&shape.full_name()));
@@ -83,14 +83,15 @@ pub(super) async fn prepare(destination: &Destination, tables: &[Arc<Table>], ne
     }
     // Siblings end their first copies at different times. So create keys and indexes now, not after the first copy.
     // A log file may repeat an event, which only the key finds.
-    let next = if destination.has_siblings || destination.is_audit { Next::Stream } else { next };
+    let next =
+        if next == Next::Load && (destination.has_siblings || destination.is_audit) { Next::Stream } else { next };
     let (load, shapes) = (next == Next::Load, shapes(tables)?);
     if let Some(schema) = destination.schema().filter(|_| next == Next::Resync) {
         Box::pin(schema.rename_tables(&session, &shapes)).await?;
     }
     let mut survey = Survey::of(&session, destination, &shapes, next, false).await?;
     // With `load`, keys and indexes are built only after the first copy. So find out now whether the server would
-    // refuse them. Without `load`, `create_table` builds them at once.
+    // refuse them. Without `load`, `create_tables` builds them at once.
     if load && destination.schema().is_none() {
         survey.findings.extend(dry_run(&session, &survey.missing).await?);
     }
@@ -109,6 +110,7 @@ pub(super) async fn prepare(destination: &Destination, tables: &[Arc<Table>], ne
             );
         }
     }
+    destination.save_fits(&session.client, &shapes).await?;
     if let Some(schema) = destination.schema() {
         if is_any_missing || next == Next::Resync || shapes.iter().any(|shape| shape.partition_key.is_some()) {
             lock_tables(&session).await?;
@@ -121,9 +123,7 @@ pub(super) async fn prepare(destination: &Destination, tables: &[Arc<Table>], ne
             settle(destination, tables).await
         };
     }
-    for shape in parents_first(survey.missing) {
-        create_table(&session, &shape, load).await?;
-    }
+    create_tables(&session, &survey.missing, load).await?;
     if is_any_missing {
         destination.tables_changed();
     }
@@ -141,23 +141,8 @@ async fn create_audit_version(session: &Session) -> Result<()> {
     if found.is_some_and(|found| !found.was_empty) {
         return Ok(());
     }
-    let done = session.client.batch_execute(&ddl::version_table(audit::VERSIONS, 1).join("; ")).await;
+    let done = session.client.batch_execute(&teleport::version_table(audit::VERSIONS, 1)).await;
     done.map_err(|error| translate(&error, format!("create table {} in the destination", audit::VERSIONS)))
-}
-
-/// Orders tables so that each one comes after its parents: a table can inherit only from a table that exists.
-fn parents_first(mut tables: Vec<Arc<Shape>>) -> Vec<Arc<Shape>> {
-    // PostgreSQL quotes the name of a parent only if it must.
-    let plain = |name: &str| name.replace('"', "");
-    let mut ordered = Vec::with_capacity(tables.len());
-    for _ in 0..tables.len() {
-        let names: BTreeSet<String> = tables.iter().map(|table| plain(&table.full_name())).collect();
-        let waits = |table: &Shape| table.parents.iter().any(|parent| names.contains(&plain(parent)));
-        let (ready, rest): (Vec<_>, Vec<_>) = tables.into_iter().partition(|table| !waits(table));
-        ordered.extend(ready);
-        tables = rest;
-    }
-    ordered
 }
 
 /// Finds everything that [`prepare`] would refuse, and differences that only deserve a warning. Changes nothing.
@@ -189,22 +174,23 @@ pub(crate) fn join_findings(findings: &[Finding]) -> String {
     clauses.collect::<Vec<_>>().join("; ")
 }
 
-/// Creates a table in the destination. With `load`, its keys and indexes are left for [`settle`].
-async fn create_table(session: &Session, shape: &Shape, load: bool) -> Result<()> {
-    let mut statements = ddl::before_load(shape)?;
-    if !load {
-        statements.extend(ddl::after_load(shape));
-    }
-    let broken = |error| translate(&error, format!("create table {:?} in the destination", shape.full_name()));
-    session.client.batch_execute("begin").await.map_err(broken)?;
-    for statement in &statements {
-        session.client.batch_execute(statement).await.map_err(broken)?;
-    }
-    let text = "insert into driftless.made_table (name, settled) values ($1, $2) \
+/// Creates tables from their scripts. With `load`, their keys and indexes are left for [`settle`].
+async fn create_tables(session: &Session, shapes: &[Arc<Shape>], load: bool) -> Result<()> {
+    const RECORD: &str = "insert into driftless.made_table select unnest($1), $2 \
         on conflict (name) do update set settled = excluded.settled";
-    session.client.rows(text, &[&shape.full_name(), &!load]).await.map_err(broken)?;
-    session.client.batch_execute("commit").await.map_err(broken)?;
-    tracing::info!(table = %shape.full_name(), "created the table in the destination");
+    let scripts = shapes.iter().map(|shape| create::table(shape, !load)).collect::<Result<Vec<_>>>()?;
+    let names: Vec<_> = shapes.iter().map(|shape| shape.full_name()).collect();
+    for (index, (name, script)) in names.iter().zip(scripts).enumerate() {
+        let broken = |error| translate(&error, format!("create table {name:?} in the destination"));
+        session.client.batch_execute(&format!("begin; {script}")).await.map_err(broken)?;
+        if index == 0 {
+            // A script also creates the tables from which its own inherits.
+            session.client.rows(RECORD, &[&names, &false]).await.map_err(broken)?;
+        }
+        session.client.rows(RECORD, &[&vec![name.as_str()], &!load]).await.map_err(broken)?;
+        session.client.batch_execute("commit").await.map_err(broken)?;
+        tracing::info!(table = name, "created the table in the destination");
+    }
     Ok(())
 }
 
@@ -233,8 +219,8 @@ pub(crate) async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> 
             translate(&error, format!("build keys and indexes of table {:?}", shape.full_name()))
                 .in_tables([shape.full_name()])
         };
-        let (mut refused, table_sql) = (Vec::new(), ddl::qualified(&shape.schema, &shape.name));
-        for statement in ddl::after_load(&shape).into_iter().chain([format!("analyze {table_sql}")]) {
+        let (mut refused, table_sql) = (Vec::new(), shape.table_name().to_string());
+        for statement in create::keys(&shape).into_iter().chain([format!("analyze {table_sql}")]) {
             if let Err(error) = locks::run_exclusive(&session, destination, &table_sql, &statement).await {
                 refused.push(refused_by_rows(&shape, &error).ok_or_else(|| broken(error))?);
             }
@@ -266,19 +252,4 @@ fn refused_by_rows(shape: &Shape, error: &tokio_postgres::Error) -> Option<Strin
     let excluded = [SqlState::UNIQUE_VIOLATION, SqlState::EXCLUSION_VIOLATION];
     let db = error.as_db_error().filter(|db| excluded.contains(db.code()))?;
     db.constraint().filter(|name| *name != shape.key_index).map(str::to_owned)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn grandchild_is_created_after_its_parent() {
-        let table = |name: &str, parents: &[&str]| {
-            let parents = parents.iter().map(|parent| format!("s.\"{parent}\"")).collect();
-            Arc::new(Shape { schema: "s".into(), name: name.into(), parents, ..Shape::default() })
-        };
-        let ordered = parents_first(vec![table("a", &["c"]), table("c", &["p"]), table("p", &[])]);
-        assert_eq!(ordered.iter().map(|table| table.name.as_str()).collect::<Vec<_>>(), ["p", "c", "a"]);
-    }
 }

@@ -111,7 +111,7 @@ pub(crate) async fn decide(
     claim: &Claim,
     known: Option<&PipelineRecord>,
 ) -> Result<Takeover> {
-    let target = if layout == Layout::Raw { String::new() } else { crate::ddl::qualified(&session.schema, "kv") };
+    let target = if layout == Layout::Raw { String::new() } else { crate::name::qualified(&session.schema, "kv") };
     if layout != Layout::Raw && known.is_none() && ledger::is_complete(&session.client).await? {
         let text = "select name from driftless.pipeline where manifest->>'target' = $1";
         let writers: Vec<String> =

@@ -8,8 +8,7 @@ use driftless_core::error::Result;
 use driftless_core::model::Finding;
 
 use crate::conn::{Query as _, translate};
-use crate::ddl;
-use crate::shape::{Constraint, Shape};
+use crate::shape::Shape;
 use crate::writer::session::{Session, get};
 use crate::writer::target::Target;
 
@@ -53,11 +52,10 @@ pub(crate) async fn differences(session: &Session, target: &Target, shape: &Shap
 /// Returns the names of the source's indexes and unique constraints that the destination lacks, and the statements that
 /// create them. `None` if it lacks none.
 fn lacking(shape: &Shape, found: &[(String, String, bool)]) -> Option<(String, String)> {
-    let table = ddl::qualified(&shape.schema, &shape.name);
-    let add =
-        |one: &Constraint| format!("alter table {table} add constraint {} {}", ddl::quote(&one.name), one.definition);
+    let table = shape.table_name();
     let constraints = shape.constraints.iter().filter(|constraint| matches!(constraint.kind, 'u' | 'x'));
-    let constraints = constraints.map(|constraint| (&constraint.name, &constraint.definition, add(constraint)));
+    let constraints =
+        constraints.map(|constraint| (&constraint.name, &constraint.definition, constraint.addition(&table)));
     let indexes = shape.indexes.iter().map(|index| (&index.name, &index.definition, index.definition.clone()));
     let is_there = |definition: &str| found.iter().any(|(_, text, _)| elements(text) == elements(definition));
     let lacking = constraints.chain(indexes).filter(|(_, definition, _)| !is_there(definition));

@@ -7,6 +7,7 @@
 //! | `lane` | lane | epoch, number of the last commit, the server process that may have a commit in flight |
 //! | `position` | lane and partition | the position that the lane has reached, as text |
 //! | `made_table` | table that driftless created | whether its keys and indexes are built |
+//! | `fitted` | raw table | the last definition from the source whose columns have their values in all rows |
 //! | `beat` | lane and epoch | keepalives of the owner while no commit lands, see `super::keepalive` |
 
 use driftless_core::error::Result;
@@ -29,20 +30,21 @@ pub const CREATE: &str = "\
     create table if not exists driftless.position (pipeline text not null, lane int not null, partition text not null, \
         position text not null, primary key (pipeline, lane, partition)) with (fillfactor = 50); \
     create table if not exists driftless.made_table (name text primary key, settled boolean not null); \
+    create table if not exists driftless.fitted (name text primary key, shape bytea not null); \
     create table if not exists driftless.beat (pipeline text not null, lane int not null, epoch bigint not null, \
         beat bigint not null default 0, primary key (pipeline, lane, epoch)) with (fillfactor = 20)";
 
 const PRESENT: &str = "\
     select to_regclass('driftless.pipeline') is not null and to_regclass('driftless.lane') is not null \
     and to_regclass('driftless.position') is not null and to_regclass('driftless.made_table') is not null, \
-    to_regclass('driftless.beat') is not null";
+    to_regclass('driftless.beat') is not null and to_regclass('driftless.fitted') is not null";
 
 /// Begins a transaction that reads the records. LIMIT: the transaction fails if another session, such as a `vacuum
 /// full`, keeps our tables locked for longer than this `lock_timeout`.
 const BEGIN_READ: &str = "begin isolation level repeatable read read only; set local lock_timeout = '5s'";
 
-/// Returns two flags: whether the tables with the pipelines' records exist, and whether the keepalive table exists.
-/// The keepalive table holds nothing that must last, and the next claim creates it again.
+/// Returns two flags: whether the tables with the pipelines' records exist, and whether the others do. A replica is
+/// whole without those, and the next claim creates them again.
 async fn present(client: &Client) -> Result<(bool, bool)> {
     let row = client.row(PRESENT, &[]).await;
     let row = row.map_err(|error| translate(&error, "look for driftless' records in the destination"))?;

@@ -12,7 +12,7 @@ use driftless_core::error::Result;
 use uuid::Uuid;
 
 use crate::conn::{Query as _, translate};
-use crate::ddl;
+use crate::name;
 use crate::shape::Shape;
 use crate::writer::session::Session;
 
@@ -32,7 +32,7 @@ const TAKEN: &str = "\
 pub(crate) async fn free(session: &Session, shape: Arc<Shape>) -> Result<Arc<Shape>> {
     let constraints = shape.constraints.iter().filter(|constraint| constraint.kind != 'c').map(|one| &*one.name);
     let names: Vec<&str> = constraints.chain(shape.indexes.iter().map(|index| &*index.name)).collect();
-    let table = ddl::qualified(&shape.schema, &shape.name);
+    let table = name::qualified(&shape.schema, &shape.name);
     let taken = session.client.values::<String>(TAKEN, &[&shape.schema, &names, &table]).await;
     let taken = taken.map_err(|error| translate(&error, "look up which index names are taken in the destination"))?;
     if taken.is_empty() {
@@ -64,9 +64,9 @@ fn rename(shape: &mut Shape, name: &str) {
 /// Replaces the index's name in its `CREATE INDEX … ON …`, where the old name may be quoted or not.
 fn with_name(definition: &str, name: &str, other: &str) -> String {
     let Some((create, rest)) = definition.split_once("INDEX ") else { return definition.to_owned() };
-    let quoted = ddl::quote(name);
+    let quoted = name::quoted(name);
     let rest = rest.strip_prefix(&*quoted).or_else(|| rest.strip_prefix(name)).unwrap_or(rest);
-    format!("{create}INDEX {}{rest}", ddl::quote(other))
+    format!("{create}INDEX {}{rest}", name::quoted(other))
 }
 
 #[cfg(test)]

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use driftless_core::error::{Fault, Result};
 use driftless_core::model::{Claim, Finding, Layout, Table};
 
-use super::{build, dry_run, ledger, teleport};
+use super::{build, create, ledger, teleport};
 use crate::conn::Query;
-use crate::kvrow;
 use crate::writer::destination::Destination;
 use crate::writer::locks;
 use crate::writer::session::Session;
@@ -39,7 +38,7 @@ pub async fn preflight(
         Err(error) => refused.push(Finding::of_error(&error)),
         Ok(true) => {}
         Ok(false) if Target::find(&session, &session.schema, "kv").await?.is_some() => {}
-        Ok(false) => refused.extend(dry_run::dry_run(&session, &[Arc::new(kvrow::shape(&session.schema))]).await?),
+        Ok(false) => refused.extend(create::dry_run(&session, &[Arc::new(teleport::kv(&session.schema))]).await?),
     }
     Ok(refused)
 }

@@ -6,7 +6,7 @@ use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::Finding;
 use tokio_postgres::error::SqlState;
 
-use super::{build, indexes, names};
+use super::{build, indexes, names, teleport};
 use crate::conn::{Query as _, translate};
 use crate::schema::diff;
 use crate::shape::{Column, Shape};
@@ -14,7 +14,7 @@ use crate::writer::destination::Destination;
 use crate::writer::session::Session;
 use crate::writer::target::Target;
 use crate::writer::{types, widen};
-use crate::{catalog, ddl};
+use crate::{catalog, name};
 
 /// Returns the statements that remove what keeps the columns `$2` of table `$1` from getting another type.
 const BLOCKERS: &str = "select distinct format('drop %s if exists %s cascade; ', o.type, o.identity) from pg_depend d \
@@ -90,7 +90,9 @@ impl<'a> Survey<'a> {
             let advice = "with `schema: manual`, create it there: `pg_dump --schema-only --no-publications SOURCE`";
             self.findings.push(Finding::error(format!("table {:?} does not exist", shape.full_name()), advice));
         } else {
-            self.missing.push(names::free(self.session, Arc::clone(shape)).await?);
+            let shape =
+                if self.destination.is_audit { Arc::new(teleport::audit_table(shape)) } else { Arc::clone(shape) };
+            self.missing.push(names::free(self.session, shape).await?);
         }
         Ok(())
     }
@@ -163,10 +165,9 @@ impl<'a> Survey<'a> {
         let Some(statements) = diff::to_fit(shape, &there) else {
             return Ok(diff::rekey(shape, &there).filter(|_| lacks_key).unwrap_or_else(|| ALTER.to_owned()));
         };
-        if self.next == Next::Resync && shape.types.iter().any(|one| there.types.iter().all(|old| old.name != one.name))
-        {
-            // The statements name them.
-            widen::create_types(self.session, self.destination, shape, true).await?;
+        if self.next == Next::Resync && shape.columns.iter().any(widen::needs_objects) {
+            // The statements may name them.
+            widen::create_types(self.session, self.destination, shape).await?;
         }
         let is_retyped =
             |one: &&Column| shape.column(&one.name).is_some_and(|at| shape.columns[at].type_name != one.type_name);
@@ -195,7 +196,7 @@ fn stricter_not_null(target: &Target, shape: &Shape) -> Option<Finding> {
     let is_not_null = |name: &str| target.column(name).is_some_and(|existing| existing.not_null);
     let columns = shape.columns.iter().enumerate().filter(|(index, _)| !shape.key.contains(index));
     let columns = columns.filter(|(_, column)| !column.not_null && is_not_null(&column.name));
-    let columns: Vec<String> = columns.map(|(_, column)| ddl::quote(&column.name)).collect();
+    let columns: Vec<String> = columns.map(|(_, column)| name::quoted(&column.name)).collect();
     let names = columns.join(", ");
     let what = format!(
         "table {:?} does not allow NULL in {names}, but the source does: a row with NULL there stops the pipeline",

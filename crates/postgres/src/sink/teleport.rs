@@ -5,10 +5,13 @@
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{CheckpointEntry, Position};
 
+use super::create;
 use crate::conn::{Query as _, translate};
+use crate::name::qualified;
+use crate::shape::{Script, Shape};
 use crate::writer::session::Session;
 use crate::writer::target::Target;
-use crate::{ddl, kvrow};
+use crate::{audit, kvrow};
 
 /// The version of Teleport's schema that driftless knows.
 const VERSION: i32 = 2;
@@ -18,6 +21,38 @@ const REPLACED: &str = "insert into driftless.position (pipeline, lane, partitio
     select l.pipeline, l.lane, $2, $3 from driftless.lane l join driftless.pipeline s on s.name = l.pipeline \
     where s.manifest->>'target' = $1 \
     on conflict do nothing";
+
+/// The columns of a table in which Teleport records the version of a schema.
+const VERSIONS: &str = "version integer primary key check (version > 0), created timestamptz not null default now()";
+const EVENTS: &str = "event_time timestamptz not null, event_id uuid not null, event_type text not null, \
+    session_id uuid not null, event_data json not null, creation_time timestamptz not null default now()";
+
+fn with_script(shape: Shape, columns: &str) -> Shape {
+    let table = vec![format!("create table {} ({columns})", shape.table_name())];
+    Shape { script: Script { needs: Vec::new(), table }, ..shape }
+}
+
+/// Returns the definition from which `kv` is created.
+pub(super) fn kv(schema: &str) -> Shape {
+    with_script(
+        kvrow::shape(schema),
+        "key bytea not null, value bytea not null, expires timestamptz, revision uuid not null",
+    )
+}
+
+/// Returns the definition from which one of the two tables of an audit database is created.
+pub(super) fn audit_table(shape: &Shape) -> Shape {
+    with_script(shape.clone(), if shape.full_name() == audit::EVENTS { EVENTS } else { VERSIONS })
+}
+
+/// Returns the SQL that creates `table`, and records the `version` of a schema there. Teleport does not start if it finds
+/// its tables without this one.
+pub(super) fn version_table(table: &str, version: i32) -> String {
+    format!(
+        "create table if not exists {table} ({VERSIONS}); \
+         insert into {table} (version) select {version} where not exists (select from {table} where version >= {version})"
+    )
+}
 
 /// Creates Teleport's tables, unless they exist. If `kv` is missing, the items that lanes have written earlier are
 /// gone. The same transaction then records this loss for each existing lane.
@@ -34,13 +69,14 @@ pub(crate) async fn create_tables(session: &Session) -> Result<()> {
     let client = &session.client;
     client.run_all(&[("begin", &[]), (super::claim::LOCK_TABLES, &[])]).await.map_err(broken)?;
     if Target::find(session, schema, "kv").await?.is_none() {
-        let shape = kvrow::shape(schema);
-        let statements = [ddl::before_load(&shape)?, ddl::after_load(&shape)].concat();
-        client.batch_execute(&statements.join("; ")).await.map_err(broken)?;
+        client.batch_execute(&create::table(&kv(schema), true)?).await.map_err(broken)?;
         let (entry, end) = (CheckpointEntry::Replaced.id(), Position::End.to_string());
-        client.rows(REPLACED, &[&ddl::qualified(schema, "kv"), &entry.as_str(), &end]).await.map_err(broken)?;
+        client.rows(REPLACED, &[&qualified(schema, "kv"), &entry.as_str(), &end]).await.map_err(broken)?;
     }
-    client.batch_execute(&format!("{}; commit", ddl::teleport_version(schema).join("; "))).await.map_err(broken)
+    client
+        .batch_execute(&format!("{}; commit", version_table(&qualified(schema, "backend_version"), VERSION)))
+        .await
+        .map_err(broken)
 }
 
 /// Returns whether all of Teleport's tables exist. Changes nothing.
@@ -72,7 +108,7 @@ pub(crate) async fn is_complete(session: &Session) -> Result<bool> {
     if versions?.is_none() {
         return Ok(false);
     }
-    let text = format!("select max(version) from {}", ddl::qualified(schema, "backend_version"));
+    let text = format!("select max(version) from {}", qualified(schema, "backend_version"));
     let version: Option<i32> = session.client.value(&text, &[]).await.map_err(broken)?;
     match version {
         Some(version) if version > VERSION => Err(Error::config(format!(

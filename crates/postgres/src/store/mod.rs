@@ -42,8 +42,9 @@ use tokio_postgres::{Row, RowStream};
 
 use crate::catalog::{self, Need, Refusal, Scope};
 use crate::conn::{Endpoint, Query as _, Session, translate};
+use crate::schema::script::Scripts;
 use crate::shape::Shape;
-use crate::{fingerprint, sequence};
+use crate::{PostgresSource, fingerprint, sequence};
 
 /// LIMIT: sessions in a store's pool: one for each open statement, and two for everything else. Each [`Run`] opens
 /// one more session, outside the pool.
@@ -76,6 +77,7 @@ pub struct PgStore {
     view: View,
     /// If set, the store reads only tables of this publication.
     publication: Option<String>,
+    scripts: Option<Arc<Scripts>>,
     /// The most recently logged list of tables that cannot be copied.
     left_out: Mutex<Vec<Refusal>>,
     plans: Mutex<HashMap<String, Arc<Plan>>>,
@@ -147,6 +149,7 @@ impl PgStore {
             sessions: Sessions::new(endpoint, SESSIONS, None),
             view,
             publication: None,
+            scripts: None,
             left_out: Mutex::default(),
             plans: Mutex::default(),
             streams: ReaderCache::new(),
@@ -161,6 +164,12 @@ impl PgStore {
         self
     }
 
+    /// Gives the store's definitions the same scripts as those of the stream of `source`.
+    #[must_use]
+    pub fn with_scripts_of(self, source: &PostgresSource) -> Self {
+        Self { scripts: source.scripts.clone(), ..self }
+    }
+
     fn is_teleport(&self) -> bool {
         matches!(self.view, View::TeleportSink | View::Source(Scope::Teleport, _))
     }
@@ -171,7 +180,10 @@ impl PgStore {
         let client = self.sessions.endpoint().borrow().await?;
         let shapes = match &self.view {
             View::Source(scope, need) => {
-                let found = tables::readable(&client, scope, *need, self.publication.as_deref()).await?;
+                let mut found = tables::readable(&client, scope, *need, self.publication.as_deref()).await?;
+                if let Some(scripts) = &self.scripts {
+                    scripts.attach(&client, &mut found.tables).await;
+                }
                 if self.publication.is_none() {
                     self.log_left_out(&found.refused);
                 }
@@ -423,6 +435,7 @@ impl PgStore {
         Ok(Box::new(Self {
             sessions: Sessions::new(self.sessions.endpoint(), SESSIONS, Some((snapshot, holder))),
             publication: self.publication.clone(),
+            scripts: self.scripts.clone(),
             plans: Mutex::new(plans),
             ..Self::new(self.sessions.endpoint(), self.view.clone())
         }))

@@ -11,9 +11,9 @@
 
 use driftless_core::error::{Error, Result};
 
-use super::super::ddl;
 use super::super::shape::{Column, Shape};
 use super::time;
+use crate::name;
 
 /// How a cursor encodes a column's values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,7 +86,7 @@ impl Order {
             let form = form(column);
             let expression = match form {
                 Form::AsText => format!("pg_catalog.convert_to({}, 'UTF8')", column.as_text()),
-                _ => ddl::quote(&column.name),
+                _ => name::quoted(&column.name),
             };
             // The cursor needs binary values. If rows are read as text, only text types have the same bytes in both
             // forms.
@@ -241,7 +241,7 @@ impl Part {
             Form::Bytes | Form::AsText => format!("'\\x{}'::pg_catalog.bytea", hex::encode(value)),
             Form::Text => {
                 let text = std::str::from_utf8(value).ok().filter(|text| !text.contains('\0'))?;
-                format!("{}::pg_catalog.text", ddl::literal(text))
+                format!("{}::pg_catalog.text", name::literal(text))
             }
         })
     }

@@ -9,13 +9,13 @@ use parking_lot::Mutex;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::super::ddl;
 use super::super::rowcodec::{self, Value};
 use super::super::shape::{Column, Shape};
 use super::super::writer::arrays::{Array, BufferPool, Parameter, RawValue};
 use super::super::writer::sql::Form;
 use super::order::Order;
 use super::range::Bounds;
+use crate::name;
 
 /// LIMIT: rows of a table's first page, when the length of its rows is still unknown.
 const FIRST_PAGE: usize = 256;
@@ -63,7 +63,7 @@ impl Plan {
         Ok(Self {
             order: Order::of(&shape)?,
             columns: columns.join(", "),
-            from: format!("{only}{}", ddl::qualified(&shape.schema, &shape.name)),
+            from: format!("{only}{}", name::qualified(&shape.schema, &shape.name)),
             table: shape.table(),
             row_bytes: AtomicUsize::new(0),
             last_checked: Mutex::default(),
@@ -181,7 +181,7 @@ impl Plan {
         if !in_order {
             return (format!("select {} from {found}", self.columns), types);
         }
-        let columns: Vec<_> = self.shape.columns.iter().map(|column| ddl::quote(&column.name)).collect();
+        let columns: Vec<_> = self.shape.columns.iter().map(|column| name::quoted(&column.name)).collect();
         let sql = format!(
             "select {}, driftless_number from (select {}, driftless_number from {found} order by driftless_number) \
              as driftless_page",
@@ -264,7 +264,7 @@ fn select(column: &Column) -> String {
         _ if !column.binary => column.as_text(),
         Some(send) if Type::from_oid(column.base_oid).is_none() => format!("{send}({})", column.plain()),
         // The cast changes nothing, unless the column's type was changed since the table was looked up.
-        _ => format!("{}::{}", ddl::quote(&column.name), column.type_name),
+        _ => format!("{}::{}", name::quoted(&column.name), column.type_name),
     }
 }
 

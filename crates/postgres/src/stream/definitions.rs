@@ -12,6 +12,7 @@ use super::relations::Definitions;
 use crate::admin::{head, publication};
 use crate::catalog::{self, Need, Scope, Sequences};
 use crate::conn::{Endpoint, Query as _, Session, translate};
+use crate::schema::script::Scripts;
 use crate::shape::Shape;
 use crate::wire::Lsn;
 
@@ -34,6 +35,7 @@ pub(super) struct Catalog {
     binary: bool,
     /// The tables as they were when the stream was opened.
     tables: Vec<Shape>,
+    scripts: Option<Arc<Scripts>>,
 }
 
 /// One session, opened again when it is lost.
@@ -64,14 +66,15 @@ impl Catalog {
         publication: (String, bool),
         binary: bool,
         tables: Vec<Shape>,
+        scripts: Option<Arc<Scripts>>,
     ) -> Self {
         let session = Arc::new(SharedSession { endpoint, client: Mutex::new(Some(client)) });
-        Self { session, pending: Mutex::default(), scope, publication, binary, tables }
+        Self { session, pending: Mutex::default(), scope, publication, binary, tables, scripts }
     }
 
     /// Reads the table `oid` as it is now. The future can be kept and polled again later.
     fn read(&self, oid: u32) -> Fut<'static, Option<Shape>> {
-        let (session, binary) = (Arc::clone(&self.session), self.binary);
+        let (session, binary, scripts) = (Arc::clone(&self.session), self.binary, self.scripts.clone());
         let flat_key = self.scope == Scope::Teleport;
         Box::pin(async move {
             let client = session.get().await?;
@@ -79,6 +82,9 @@ impl Catalog {
             let mut shape = catalog::by_oid(&client, &[oid], Need::Tail, binary).await?.all()?.pop();
             if let Some(shape) = &mut shape {
                 shape.flat_key |= flat_key;
+                if let Some(scripts) = scripts {
+                    scripts.attach_known(&client, shape).await;
+                }
             }
             Ok(shape)
         })

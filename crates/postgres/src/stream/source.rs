@@ -24,6 +24,7 @@ use crate::admin::{TableName, prove, publication, slot, snapshot_position, waits
 use crate::catalog::{self, Need, Scope};
 use crate::conn::{Borrowed, Endpoint, ReplicationConn, Session};
 use crate::options::Options;
+use crate::schema::script::Scripts;
 use crate::wire::Lsn;
 
 /// LIMIT: how long to wait until the previous replication connection is closed. That normally takes a second at most.
@@ -48,6 +49,7 @@ pub struct PostgresSource {
     /// Streams that begin before this position do not use the option `streaming`, see [`PostgresSource::may_stream`].
     whole_until: Mutex<Lsn>,
     watch: Watch,
+    pub(crate) scripts: Option<Arc<Scripts>>,
 }
 
 impl PostgresSource {
@@ -56,9 +58,10 @@ impl PostgresSource {
     /// # Errors
     /// Config, for a connection string or a pattern that cannot be read.
     pub fn new(options: &Options) -> Result<Self> {
-        let feed = Endpoint::feed(options)?;
+        let (endpoint, feed) = (Endpoint::new(options)?, Endpoint::feed(options)?);
         Ok(Self {
-            endpoint: Endpoint::new(options)?,
+            scripts: options.records_schema.then(|| Arc::new(Scripts::new(endpoint.clone()))),
+            endpoint,
             watch: Watch::new(options, Scope::of(options)?, feed.clone()),
             feed,
             options: options.clone(),
@@ -188,7 +191,8 @@ impl PostgresSource {
             return Err(Error::bug("cannot follow PostgreSQL: the catalog shows no Teleport table"));
         }
         let publication = (self.options.publication(), self.options.manage_publication);
-        let definitions = Arc::new(Catalog::new(self.feed.clone(), client, scope, publication, binary, tables));
+        let definitions =
+            Arc::new(Catalog::new(self.feed.clone(), client, scope, publication, binary, tables, self.scripts.clone()));
         let state_dir = self.options.state_dir.clone();
         let sequences_every = (self.options.layout == Layout::Raw).then_some(self.options.timing.periods.sequences);
         PostgresTail::new(link, partition, from, pool.clone(), definitions, sequences_every, state_dir)

@@ -128,7 +128,13 @@ impl PostgresTail {
             match self.step().await {
                 Ok(Some(batch)) => return Ok(batch),
                 Ok(None) => {}
-                Err(error) => self.end = Some(error),
+                Err(error) => {
+                    // Without these tables, the changes of the open transaction will have other ordinals.
+                    if let Some(batch) = self.batch.as_mut().filter(|_| !error.tables().is_empty()) {
+                        batch.truncate_before(batch.closed());
+                    }
+                    self.end = Some(error);
+                }
             }
         }
     }

@@ -8,7 +8,9 @@ use driftless_core::error::Result;
 use driftless_core::model::Layout;
 use driftless_core::store::Store;
 use parking_lot::{Mutex, Once};
+use tokio_postgres::Client;
 
+use crate::conn::{Query as _, translate};
 use crate::schema::Schema;
 use crate::shape::Shape;
 use crate::{Endpoint, Options};
@@ -92,6 +94,27 @@ impl Destination {
     /// Returns the definition that [`Destination::record_fit`] last recorded for the source's table `table`.
     pub(crate) fn fitted(&self, table: &str) -> Option<Arc<Shape>> {
         self.fitted.lock().get(table).cloned()
+    }
+
+    /// Stores what [`Destination::record_fit`] has recorded for `shapes`, so that the next process knows which columns
+    /// are new.
+    pub(crate) async fn save_fits(&self, client: &Client, shapes: &[Arc<Shape>]) -> Result<()> {
+        const SAVE: &str = "insert into driftless.fitted as f select * from unnest($1, $2) \
+            on conflict (name) do update set shape = excluded.shape where f.shape <> excluded.shape";
+        let fitted = shapes.iter().filter_map(|shape| self.fitted(&shape.full_name()));
+        let (names, shapes): (Vec<_>, Vec<_>) = fitted.map(|shape| (shape.full_name(), shape.encode())).unzip();
+        let saved = client.rows(SAVE, &[&names, &shapes]).await;
+        saved.map(drop).map_err(|error| translate(&error, "record the columns of the destination's tables"))
+    }
+
+    /// Takes over what an earlier process has stored with [`Destination::save_fits`].
+    pub(crate) async fn load_fits(&self, client: &Client) -> Result<()> {
+        let stored = client.values::<Vec<u8>>("select shape from driftless.fitted", &[]).await;
+        for shape in stored.map_err(|error| translate(&error, "look up the columns of the destination's tables"))? {
+            let shape = Shape::decode(&shape)?;
+            self.fitted.lock().entry(shape.full_name()).or_insert_with(|| Arc::new(shape));
+        }
+        Ok(())
     }
 
     /// Returns a counter that rises when driftless creates tables or builds their keys. When it rises, writers look up

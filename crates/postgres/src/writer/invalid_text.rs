@@ -4,7 +4,7 @@
 
 use driftless_core::model::{Changes, shown};
 
-use crate::ddl;
+use crate::name;
 use crate::rowcodec::{Columns, Value};
 use crate::shape::{Column, Shape, Shapes};
 
@@ -18,15 +18,15 @@ pub(crate) fn describe_invalid_text(changes: &Changes) -> Option<String> {
     changes.iter().filter(|row| !row.body.is_empty()).find_map(|row| {
         let shape = shapes.get(row.table).ok()?;
         let column = &shape.columns[invalid_column(&shape, row.body)?];
-        let keys: Vec<String> = shape.key.iter().map(|&index| ddl::quote(&shape.columns[index].name)).collect();
+        let keys: Vec<String> = shape.key.iter().map(|&index| name::quoted(&shape.columns[index].name)).collect();
         Some(format!(
             "column {:?} of row {} holds bytes that are not valid UTF-8; find the row with this query at the source: \
              select {} from {} where {}::text ~ '[\\x80-\\xff]'",
             column.name,
             shown(&row.table.name, row.key),
             keys.join(", "),
-            ddl::qualified(&shape.schema, &shape.name),
-            ddl::quote(&column.name)
+            name::qualified(&shape.schema, &shape.name),
+            name::quoted(&column.name)
         ))
     })
 }

@@ -12,7 +12,7 @@ use super::locks;
 use super::session::{Pending, answer};
 use super::target::Target;
 use crate::conn::{translate, translate_of_rows};
-use crate::ddl::quote;
+use crate::name::quoted;
 
 /// The purpose of a statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,16 +123,16 @@ fn removal(error: &DbError, target: &Target) -> Option<String> {
     let (table, schema) = (&target.sql, error.table().and(error.schema())?);
     Some(match *error.code() {
         SqlState::NOT_NULL_VIOLATION => {
-            format!("alter table {table} alter column {} drop not null", quote(error.column()?))
+            format!("alter table {table} alter column {} drop not null", quoted(error.column()?))
         }
         SqlState::UNIQUE_VIOLATION => unique_removal(target, schema, error.constraint()?),
-        _ => format!("alter table {table} drop constraint {}", quote(error.constraint()?)),
+        _ => format!("alter table {table} drop constraint {}", quoted(error.constraint()?)),
     })
 }
 
 /// The same for a unique constraint or index.
 pub(super) fn unique_removal(target: &Target, schema: &str, name: &str) -> String {
-    let (schema, name) = (quote(schema), quote(name));
+    let (schema, name) = (quoted(schema), quoted(name));
     format!("alter table {} drop constraint if exists {name}; drop index if exists {schema}.{name}", target.sql)
 }
 

@@ -202,7 +202,7 @@ pub(crate) const SEQUENCES: &str = "\
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ddl;
+    use crate::name;
 
     fn feed(temporary: Option<&str>) -> Feed<'_> {
         let column = |name, type_sql, form| FeedColumn { name, type_sql, to_enum: "", form };
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn names_are_quoted_safely() {
-        assert_eq!(ddl::qualified("a\"; drop", "b"), "\"a\"\"; drop\".\"b\"");
+        assert_eq!(name::qualified("a\"; drop", "b"), "\"a\"\"; drop\".\"b\"");
     }
 
     #[test]

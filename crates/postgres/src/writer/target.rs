@@ -13,8 +13,8 @@ use super::session::{Session, get};
 use super::sql::{FeedColumn, Form};
 use super::widen;
 use crate::conn::{Parameters, Query as _, translate};
-use crate::ddl::{qualified, quote};
 use crate::name;
+use crate::name::{qualified, quoted};
 use crate::shape::{Column, Shape};
 
 /// A column of a table in the destination.
@@ -128,7 +128,7 @@ impl Target {
         for row in found.map_err(broken)? {
             let name: String = get(&row, 0)?;
             columns.push(TargetColumn {
-                quoted: quote(&name),
+                quoted: quoted(&name),
                 name,
                 type_sql: get(&row, 1)?,
                 full_type: get(&row, 2)?,

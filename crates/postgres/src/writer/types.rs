@@ -12,7 +12,7 @@ use driftless_core::model::Changes;
 use super::destination::Destination;
 use super::session::Session;
 use crate::conn::{Query as _, translate};
-use crate::ddl::{collate, literal, qualified, quote};
+use crate::name::{collate, literal, qualified, quoted};
 use crate::shape::{Shape, UserTypeKind};
 
 /// Name, type and collation of an attribute of a composite type.
@@ -50,7 +50,6 @@ pub(crate) async fn extend(session: &Session, shape: &Shape) -> Result<bool> {
         let parts = match &one.kind {
             UserTypeKind::Enum(_) => LABELS,
             UserTypeKind::Composite(_) => ATTRIBUTES,
-            _ => continue,
         };
         let name = qualified(&one.schema, &one.name);
         let attempt = format!("write to table {:?} of the destination: its type {name}", shape.full_name());
@@ -59,7 +58,6 @@ pub(crate) async fn extend(session: &Session, shape: &Shape) -> Result<bool> {
         let statements = match &one.kind {
             UserTypeKind::Enum(labels) => additions(&name, labels, &there),
             UserTypeKind::Composite(fields) => attributes(&name, fields, &there),
-            _ => Ok(Vec::new()),
         };
         for statement in statements.map_err(|why| Error::config(format!("cannot {attempt}{why}")))? {
             if let Err(error) = session.client.batch_execute(&statement).await {
@@ -109,15 +107,23 @@ pub(crate) fn additions(name: &str, labels: &[String], there: &[String]) -> Resu
 fn attributes(name: &str, fields: &[Field], there: &[String]) -> Result<Vec<String>, String> {
     let ours: Vec<&str> = fields.iter().map(|(field, ..)| field.as_str()).collect();
     if !ours.iter().take(there.len()).eq(there) {
+        let lost: Vec<_> =
+            there.iter().filter(|field| !ours.contains(&field.as_str())).map(|field| quoted(field)).collect();
+        let new: Vec<_> = ours.iter().filter(|field| there.iter().all(|other| other != *field)).collect();
+        let action = match (&lost[..], &new[..]) {
+            ([old], [new]) if ours.len() == there.len() => format!("rename attribute {old} to {}", quoted(new)),
+            ([], _) => "…".to_owned(),
+            _ => format!("drop attribute {}", lost.join(", drop attribute ")),
+        };
         return Err(format!(
-            " has the attributes ({}), but the source has ({}): make the same change at the destination with `alter \
-             type {name} …`",
+            " has the attributes ({}), but the source has ({}): make the same change at the destination, such as `alter \
+             type {name} {action}`",
             there.join(", "),
             ours.join(", ")
         ));
     }
     let add = |(field, kind, collation): &Field| {
-        format!("alter type {name} add attribute {} {kind}{}", quote(field), collate(collation.as_deref()))
+        format!("alter type {name} add attribute {} {kind}{}", quoted(field), collate(collation.as_deref()))
     };
     Ok(fields[there.len()..].iter().map(add).collect())
 }

@@ -18,9 +18,10 @@ use super::locks;
 use super::session::Session;
 use super::target::{Target, TargetColumn};
 use crate::conn::translate;
-use crate::ddl;
+use crate::name;
 use crate::schema::Stage;
 use crate::shape::{Column, Shape};
+use crate::sink::create;
 
 /// The end of some errors: what an operator must do after adding a column by hand.
 const THEN: &str = "start again, and run `driftless verify --repair`";
@@ -29,13 +30,28 @@ const THEN: &str = "start again, and run `driftless verify --repair`";
 ///
 /// # Errors
 /// Config if the source may have renamed a column instead of adding one, or if the value for existing rows is unknown.
+/// PositionLost if the destination has had the column.
 pub(crate) async fn widen(
     session: &Session,
     destination: &Destination,
     target: &Target,
     shape: &Arc<Shape>,
 ) -> Result<bool> {
-    add_columns(session, destination, target, shape, additions(destination, target, shape, false)?).await
+    let (new, before) = (additions(destination, target, shape, false)?, destination.fitted(&target.name));
+    if let Some((column, _)) =
+        new.iter().find(|(one, _)| before.as_ref().is_some_and(|old| old.column(&one.name).is_some()))
+    {
+        return Err(Error::position_lost(format!(
+            "cannot write to table {:?} of the destination: its column {:?} was dropped there; do not add it yourself: the \
+             table is resynced at its next change, or when driftless starts",
+            target.name, column.name
+        )));
+    }
+    let has_added = add_columns(session, destination, target, shape, new).await?;
+    if has_added {
+        destination.save_fits(&session.client, std::slice::from_ref(shape)).await?;
+    }
+    Ok(has_added)
 }
 
 /// The same for the result of [`additions`].
@@ -49,7 +65,9 @@ pub(crate) async fn add_columns(
     if additions.is_empty() {
         return Ok(false);
     }
-    create_types(session, destination, shape, additions.iter().any(|(column, _)| needs_objects(column))).await?;
+    if additions.iter().any(|(column, _)| needs_objects(column)) {
+        create_types(session, destination, shape).await?;
+    }
     for (column, older) in additions {
         let attempt = format!("add column {:?} to table {:?} of the destination", column.name, target.name);
         let sql = add(&target.sql, column, older);
@@ -81,32 +99,34 @@ pub(crate) async fn add_columns(
     Ok(true)
 }
 
-/// Creates the missing types of a table. If it `may_dump` the source, also the functions, and all with their owners.
-pub(crate) async fn create_types(
-    session: &Session,
-    destination: &Destination,
-    shape: &Arc<Shape>,
-    may_dump: bool,
-) -> Result<()> {
-    let failed =
-        |error| translate(&error, format!("create the types of table {:?} in the destination", shape.full_name()));
-    // The source may be gone while a journal still has changes.
-    if let Some(schema) = destination.schema().filter(|_| may_dump) {
+/// Creates the types and functions that a table needs. If the destination refuses one, the statement that names it fails.
+pub(crate) async fn create_types(session: &Session, destination: &Destination, shape: &Arc<Shape>) -> Result<()> {
+    if let Some(schema) = destination.schema() {
         let shapes = [Arc::clone(shape)];
         let restored =
             Box::pin(async { schema.restore(&Session::for_schema(destination).await?, &shapes, Stage::Types).await });
-        if !matches!(tokio::time::timeout(destination.endpoint.limits().facts, restored).await, Ok(Ok(_))) {
-            tracing::warn!(table = %shape.full_name(), "could not dump the types of new columns; creating them without owners");
+        if shape.script.table.is_empty() {
+            return restored.await.map(drop);
+        }
+        // The source may be gone while a journal still has changes.
+        if let Ok(Ok(_)) = tokio::time::timeout(destination.endpoint.limits().facts, restored).await {
+            return Ok(());
         }
     }
-    for statement in ddl::types(shape) {
-        session.client.batch_execute(&statement).await.map_err(failed)?;
+    for statement in &shape.script.needs {
+        let created = session.client.batch_execute(&create::unless_there(statement)).await;
+        match created.map_err(|error| translate(&error, format!("create what table {:?} needs", shape.full_name()))) {
+            Err(error) if !error.fault().is_transient() => {
+                tracing::warn!(%error, "the destination refused a part of the schema")
+            }
+            created => created?,
+        }
     }
     Ok(())
 }
 
 /// Whether a column names something outside of `pg_catalog`.
-fn needs_objects(column: &Column) -> bool {
+pub(crate) fn needs_objects(column: &Column) -> bool {
     column.default.iter().chain([&column.type_name]).any(|text| text.contains('.'))
 }
 
@@ -165,12 +185,13 @@ pub(crate) fn accept(destination: &Destination, target: &Target, shape: &Arc<Sha
     )))
 }
 
-/// Lists the new columns in which the destination's older rows may lack the source's value. A column is new if the
-/// source's definition `shape` has it, and the earlier definition `before` does not.
+/// Lists the columns in which the destination's rows may lack the source's values: those that it has lost since the
+/// earlier definition `before`, and new ones to which it has given another value in older rows.
 pub(crate) fn unfilled(target: &Target, shape: &Shape, before: &Shape) -> Vec<String> {
-    let is_unfilled = |column: &&Column| {
-        let differs = |existing: &TargetColumn| older(column, shape, Some(before)) != Some(existing.older.as_deref());
-        before.column(&column.name).is_none() && target.column(&column.name).is_some_and(differs)
+    let is_unfilled = |column: &&Column| match (target.column(&column.name), before.column(&column.name)) {
+        (Some(existing), None) => older(column, shape, Some(before)) != Some(existing.older.as_deref()),
+        (None, Some(_)) => true,
+        _ => false,
     };
     shape.columns.iter().filter(is_unfilled).map(|column| format!("{:?}", column.name)).collect()
 }
@@ -221,11 +242,11 @@ fn older<'c>(column: &'c Column, shape: &Shape, before: Option<&Shape>) -> Optio
 
 /// Returns the statements that add `column` to `table`. `older` is the column's value in existing rows.
 fn add(table: &str, column: &Column, older: Option<&str>) -> String {
-    let name = ddl::quote(&column.name);
-    let collation = ddl::collate(column.collation.as_deref());
+    let name = name::quoted(&column.name);
+    let collation = name::collate(column.collation.as_deref());
     let mut out = format!("alter table {table} add column {name} {}{collation}", column.type_name);
     if let Some(older) = older {
-        out.push_str(&format!(" default {}", ddl::literal(older)));
+        out.push_str(&format!(" default {}", name::literal(older)));
         if column.not_null {
             out.push_str(" not null");
         }
@@ -246,7 +267,7 @@ pub(crate) fn backfills(target: &Target, shape: &Shape, latest: &Shape) -> Vec<(
     for column in latest.columns.iter().filter(|column| shape.column(&column.name).is_none()) {
         let Some(existing) = target.column(&column.name) else { continue };
         let value = match older(column, latest, Some(shape)) {
-            Some(Some(value)) => ddl::literal(value),
+            Some(Some(value)) => name::literal(value),
             Some(None) if column.default.is_some() && !column.not_null => "null".to_owned(),
             _ => continue,
         };
@@ -274,7 +295,7 @@ mod tests {
     fn target(names: &[&str]) -> Target {
         let existing = |name: &&str| TargetColumn {
             name: (*name).to_owned(),
-            quoted: ddl::quote(name),
+            quoted: name::quoted(name),
             type_sql: "integer".into(),
             full_type: "integer".into(),
             to_enum: String::new(),
@@ -326,6 +347,7 @@ mod tests {
         now.columns[1].older = Some("5".into());
         assert_eq!(unfilled(&target, &now, &before), ["\"c\""]);
         assert_eq!(unfilled(&target, &now, &now), [""; 0], "the column is not new");
+        assert_eq!(unfilled(&self::target(&["a"]), &now, &now), ["\"c\""], "the destination has lost the column");
         target.columns[1].older = Some("5".into());
         assert_eq!(unfilled(&target, &now, &before), [""; 0], "the sink added the column with the same default");
     }

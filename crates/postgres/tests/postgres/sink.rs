@@ -16,7 +16,7 @@ use driftless_postgres::catalog::{self, Need};
 use driftless_postgres::shape::{Column, Constraint, Shape};
 use driftless_postgres::sink::PgSink;
 use driftless_postgres::store::PgStore;
-use driftless_postgres::{Endpoint, Options, kvrow};
+use driftless_postgres::{Endpoint, Options, PostgresSource, kvrow};
 use driftless_testkit::pg::{self, Pg};
 use driftless_testkit::until::{PATIENCE, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, copy_bidirectional};
@@ -33,7 +33,7 @@ fn options(server: &Pg, database: &str, layout: Layout) -> Options {
     options
 }
 
-fn raw_sink(server: &Pg, database: &str) -> PgSink {
+pub(crate) fn raw_sink(server: &Pg, database: &str) -> PgSink {
     PgSink::new(&options(server, database, Layout::Raw)).unwrap()
 }
 
@@ -54,7 +54,7 @@ fn claim(lane: u16, lanes: u16, seen_epoch: Option<u64>) -> Claim {
     }
 }
 
-async fn claimed(sink: &PgSink, seen_epoch: Option<u64>) -> (LaneRecord, Box<dyn Writer>) {
+pub(crate) async fn claimed(sink: &PgSink, seen_epoch: Option<u64>) -> (LaneRecord, Box<dyn Writer>) {
     sink.claim(&claim(0, 1, seen_epoch)).await.unwrap()
 }
 
@@ -89,6 +89,15 @@ fn shape(server: &Pg, database: &str, name: &str, binary: bool) -> Shape {
     key.sort_unstable();
     shape.key = key.into_iter().map(|(_, index)| index).collect();
     shape
+}
+
+/// Returns all tables as a topic or a journal gets them.
+pub(crate) async fn recorded_tables(server: &Pg, database: &str) -> Vec<Arc<Table>> {
+    let options =
+        Options { records_schema: true, tables: vec!["*.*".into()], ..options(server, database, Layout::Raw) };
+    let store = PgStore::source(&Endpoint::new(&options).unwrap(), catalog::Scope::of(&options).unwrap(), Need::Scan);
+    let tables = store.with_scripts_of(&PostgresSource::new(&options).unwrap()).tables().await.unwrap();
+    tables.into_iter().filter(|table| !table.is_pseudo()).collect()
 }
 
 fn text_table(server: &Pg, database: &str, name: &str) -> Arc<Table> {
@@ -727,7 +736,7 @@ async fn a_conflict_deletes_only_rows_that_the_source_no_longer_has() {
 async fn existing_rows_do_not_fail_a_commit_that_copies_twice() {
     let (server, database, table) = plain_table();
     let mut later = shape(server, &database, "t", false);
-    later.options = "fillfactor='90'".into();
+    later.oid += 1;
     let later = later.table();
     let rows = |from: u32, value: &str| -> Vec<Do> {
         let row =
@@ -1377,12 +1386,8 @@ async fn missing_tables_are_created_loaded_and_then_indexed() {
          create index on m (n) where n > 5; \
          insert into m (email, n) select 'mail' || i, i from generate_series(1, 3000) i",
     );
-    let (client, connection) = tokio_postgres::connect(&source.url(&from), tokio_postgres::NoTls).await.unwrap();
-    tokio::spawn(connection);
-    let scope = catalog::Scope::Raw(vec!["public.*".parse().unwrap()]);
-    let shapes = catalog::find(&client, &scope, Need::Scan).await.unwrap().all().unwrap();
-    assert!(shapes[0].binary);
-    let table = shapes[0].table();
+    let table = recorded_tables(source, &from).await.remove(0);
+    assert!(Shape::of(&table).unwrap().binary);
     let rows = |condition: &str| -> Vec<Do> {
         source.psql(&from, "drop view if exists v; create view v as select id, email, m, n from m");
         binary_rows(source, &from, &format!("(select * from v where {condition} order by id)"))
@@ -1431,12 +1436,8 @@ async fn tables_with_arrays_keep_separate_temporary_tables() {
         "create table a (id int primary key, hits bigint, tags text[]); insert into a values (1, 7, '{x}'); \
          create table b (id int primary key, score float8, tags text[]); insert into b values (1, 0.5, '{y}')",
     );
-    let (client, connection) = tokio_postgres::connect(&source.url(&from), tokio_postgres::NoTls).await.unwrap();
-    tokio::spawn(connection);
-    let scope = catalog::Scope::Raw(vec!["public.*".parse().unwrap()]);
-    let shapes = catalog::find(&client, &scope, Need::Scan).await.unwrap().all().unwrap();
-    assert!(shapes[0].binary, "this test needs binary bodies: text uses no temporary table");
-    let tables: Vec<_> = shapes.iter().map(Shape::table).collect();
+    let tables = recorded_tables(source, &from).await;
+    assert!(Shape::of(&tables[0]).unwrap().binary, "this test needs binary bodies: text uses no temporary table");
     let row = |table: &Arc<Table>| -> Do {
         let body = binary_rows(source, &from, &table.name).remove(0);
         let id = first_column(&body);
@@ -1460,11 +1461,7 @@ async fn all_mismatched_tables_are_named_before_any_is_created() {
     let (from, to) = (source.database("misfit"), server.database("misfit"));
     source.psql(&from, "create table a (id int primary key, v text); create table b (id int primary key); create table c (id int primary key)");
     server.psql(&to, "create table a (id int primary key); create table b (id int)");
-    let (client, connection) = tokio_postgres::connect(&source.url(&from), tokio_postgres::NoTls).await.unwrap();
-    tokio::spawn(connection);
-    let scope = catalog::Scope::Raw(vec!["public.*".parse().unwrap()]);
-    let shapes = catalog::find(&client, &scope, Need::Scan).await.unwrap().all().unwrap();
-    let tables: Vec<_> = shapes.iter().map(Shape::table).collect();
+    let tables = recorded_tables(source, &from).await;
     let sink = raw_sink(server, &to);
     let (_, _writer) = claimed(&sink, None).await;
     let error = sink.prepare(&tables, true).await.unwrap_err();

@@ -7,15 +7,17 @@ use std::time::Duration;
 
 use driftless_core::error::Fault;
 use driftless_core::model::{Batch, Op, PartitionId, Position, Steps};
+use driftless_core::sink::Sink as _;
 use driftless_core::store::{Range, Store};
 use driftless_postgres::catalog::{self, Need, Pattern, Scope};
 use driftless_postgres::shape::{Identity, Shape};
 use driftless_postgres::store::PgStore;
-use driftless_postgres::{Endpoint, ddl, kvrow, rowcodec};
+use driftless_postgres::{Endpoint, PgSink, kvrow, rowcodec};
 use driftless_testkit::pg::{self, Pg};
 use tokio_postgres::Client;
 
 use crate::pg_options;
+use crate::sink::{claimed, raw_sink, recorded_tables};
 
 async fn connect(server: &Pg, database: &str) -> Client {
     let (client, connection) = tokio_postgres::connect(&server.url(database), tokio_postgres::NoTls).await.unwrap();
@@ -35,7 +37,10 @@ async fn shapes(server: &Pg, database: &str, patterns: &[&str]) -> Vec<Shape> {
 /// The schema of a database, without the lines that differ between runs.
 fn dump_schema(server: &Pg, database: &str) -> Vec<String> {
     let mut command = Command::new(server.bin.join("pg_dump"));
-    let output = command.args(["--schema-only", "--no-owner", "-d", &server.url(database)]).output().unwrap();
+    let output = command
+        .args(["--schema-only", "--no-owner", "--exclude-schema=driftless", "-d", &server.url(database)])
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let text = String::from_utf8(output.stdout).unwrap();
     let restrict = |line: &&str| !line.starts_with("\\restrict") && !line.starts_with("\\unrestrict");
@@ -49,14 +54,6 @@ fn same_lines(ours: &[String], theirs: &[String]) {
     assert_eq!(ours.len(), theirs.len());
 }
 
-async fn run_all(client: &Client, statements: &[String]) {
-    for statement in statements {
-        if let Err(error) = client.batch_execute(statement).await {
-            panic!("{error:?}\n{statement}");
-        }
-    }
-}
-
 const RICH: &str = r#"
 create extension hstore;
 create extension citext;
@@ -65,6 +62,8 @@ create type mood as enum ('sad', 'it''s \ fine', 'happy');
 create type "Odd ""schema".pair as (a int, b text, c mood);
 create domain percent as numeric(5,2) default 50 not null constraint within check (value >= 0 and value <= 100);
 create domain percents as percent[] check (cardinality(value) < 9);
+create type span as range (subtype = float8);
+create function is_odd(int) returns bool language sql immutable as 'select $1 % 2 = 1';
 create sequence shared start 100 increment 5;
 create table plain (
   id bigserial primary key,
@@ -100,7 +99,7 @@ create table "Odd ""schema"."T.1" (
 create unique index by_code on "Odd ""schema"."T.1" (code);
 alter table "Odd ""schema"."T.1" replica identity using index by_code;
 create unlogged table fleeting (id int primary key);
-create table everything (id int primary key, v text);
+create table everything (id int primary key check (is_odd(id)), v text, s span);
 alter table everything replica identity full;
 "#;
 
@@ -109,18 +108,16 @@ async fn a_table_recreated_from_its_shape_is_identical() {
     let (source, sink) = (pg::primary(), pg::secondary());
     let (from, to) = (source.database("ddl_from"), sink.database("ddl_to"));
     source.psql(&from, RICH);
-    let shapes = shapes(source, &from, &["*.*"]).await;
-    assert_eq!(shapes.len(), 4);
-    let client = connect(sink, &to).await;
-    for shape in &shapes {
-        let shape = Shape::decode(&shape.encode()).unwrap();
-        // Twice, because an interrupted run starts over.
-        for _ in 0..2 {
-            run_all(&client, &ddl::before_load(&shape).unwrap()).await;
-        }
-        for _ in 0..2 {
-            run_all(&client, &ddl::after_load(&shape)).await;
-        }
+    let tables = recorded_tables(source, &from).await;
+    assert_eq!(tables.len(), 4);
+    let writer = raw_sink(sink, &to);
+    claimed(&writer, None).await;
+    // Twice, because an interrupted run starts over.
+    for _ in 0..2 {
+        writer.prepare(&tables, true).await.unwrap();
+    }
+    for _ in 0..2 {
+        writer.settle(&tables).await.unwrap();
     }
     same_lines(&dump_schema(sink, &to), &dump_schema(source, &from));
 }
@@ -155,12 +152,9 @@ async fn a_new_kv_table_matches_teleports_own() {
     let (source, sink) = (pg::primary(), pg::secondary());
     let (from, to) = (source.database("kv_from"), sink.database("kv_to"));
     source.psql(&from, TELEPORT);
-    let client = connect(sink, &to).await;
-    let shape = kvrow::shape("public");
-    for _ in 0..2 {
-        run_all(&client, &ddl::before_load(&shape).unwrap()).await;
-        run_all(&client, &ddl::after_load(&shape)).await;
-        run_all(&client, &ddl::teleport_version("public")).await;
+    let writer = PgSink::new(&pg_options("s", sink.url(&to))).unwrap();
+    for seen_epoch in [None, Some(1)] {
+        claimed(&writer, seen_epoch).await;
     }
     same_lines(&dump_schema(sink, &to), &dump_schema(source, &from));
     assert_eq!(
