@@ -320,6 +320,7 @@ async fn capture(folder: &Path, supply: &Supply, encrypted: bool) -> (Duration, 
     let relay = Relay::new(
         Arc::new(supply.clone()),
         RelaySettings {
+            isolates_tables: false,
             name: "bench".into(),
             names: Vec::new(),
             ack: Ack::Journal,

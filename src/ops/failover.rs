@@ -90,7 +90,7 @@ impl Failover {
     /// The error with which the promotion would fail.
     pub async fn dry_run(&self, confirmed: Permissions) -> Result<()> {
         self.admit(confirmed)?;
-        try_join_all(self.replicas.iter().map(|replica| replica.rehearse(&self.config))).await.map(drop)
+        try_join_all(self.replicas.iter().map(|replica| replica.rehearse(&self.config, confirmed))).await.map(drop)
     }
 
     /// Makes the destinations the live backends, and calls `done` with each receipt. Stops a process of this machine

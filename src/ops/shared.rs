@@ -90,6 +90,7 @@ pub(crate) fn reader(
             outrun: Eviction::All,
         },
         snapshots: pipeline.journal.snapshot_every.map(|every| Snapshots { store, every, is_vital }),
+        isolates_tables: pipeline.src.layout() == Layout::Raw && !pipeline.is_audit(),
         now: wall_clock,
         periods: config.timing.periods,
     };

@@ -43,10 +43,9 @@ pub(super) fn pipeline(
             mode: route.mode(),
             // The operator has chosen a past state from a journal.
             brake: configured.brake.filter(|_| route.whole_source.is_some()),
-            isolates_tables: route.sink.database.is_some()
-                && route.source.slot.is_some()
-                && !(route.is_cluster() || configured.is_audit() || configured.is_journaled())
-                && configured.brake.is_none(),
+            isolates_tables: !(route.is_cluster() || configured.is_audit())
+                && route.whole_source.is_some()
+                && (route.source.slot.is_some() || route.sink.database.is_some()),
             permissions: Permissions {
                 force: given.force || configured.force,
                 prune: given.prune || configured.prune,

@@ -59,7 +59,7 @@ pub trait Source: Send + Sync {
     ///
     /// `from` has a position for every partition that was pinned. The source ignores the engine's own partitions, whose
     /// names begin with `!`, with one exception: a stream that blames [single tables](crate::error::Error::in_tables)
-    /// must leave out [`Checkpoint::stale_tables`], and never fail because of them.
+    /// must never fail because of [`Checkpoint::stale_tables`]. It may leave them out.
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>>;
 
     /// Returns a problem of the source that an operator must solve, in one sentence, or `None` if there is no problem.

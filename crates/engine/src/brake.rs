@@ -146,6 +146,12 @@ impl Brake {
         None
     }
 
+    /// Returns a brake with the same threshold, for an empty replica.
+    #[must_use]
+    pub fn without_census(&self) -> Self {
+        Self::new(Arc::clone(&self.converter), self.threshold)
+    }
+
     /// Strikes a row of the source from a copy of the census. After the last row, the copy has what a resync removes.
     pub fn strike(&mut self, row: Row<'_>) {
         if self.converter.is_permanent(row, false) != Some(true) {

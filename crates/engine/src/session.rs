@@ -14,6 +14,7 @@ use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, Hold, PipelineRecord, Position, Table, WalkId};
 use driftless_core::source::Tail;
 use driftless_core::telemetry::waits::waiting;
+use driftless_core::transform::{Transform, Transformed};
 use tokio::sync::mpsc;
 
 use crate::admit::Fact;
@@ -21,7 +22,7 @@ use crate::claimed_lanes::{ClaimedLanes, PREPARE, SETTLE, TABLES};
 use crate::phase::copy_once::{self, Copied};
 use crate::phase::follow::Ended;
 use crate::phase::gap::Gap;
-use crate::phase::stale_tables::Refitted;
+use crate::phase::stale_tables::{Refitted, WithoutTables};
 use crate::phase::{covered_tables, follow, hold, snapshot, stale_tables};
 use crate::pipeline::{Pipeline, RepairRequest};
 use crate::plan::{self, Plan};
@@ -218,10 +219,18 @@ async fn open_tail(claimed: &mut ClaimedLanes<'_>, refitted: Option<&Refitted>) 
     stale.iter().for_each(|(entry, at)| from.advance(entry, at));
     let opened = waiting("the source to open its stream", claimed.pipeline.source.tail(&from, &claimed.pool)).await?;
     if stale.iter().any(|(entry, _)| !claimed.dispatcher.routed().names(entry)) {
-        Box::pin(stale_tables::refuse_wiped(claimed.pipeline)).await?;
+        match Box::pin(stale_tables::refuse_wiped(claimed.pipeline)).await {
+            // A journal may hold more changes of the other tables.
+            Err(error) if error.fault().is_recoverable() => {}
+            checked => checked?,
+        }
         claimed.dispatcher.edit_checkpoint(&[], &stale)?;
     }
-    Ok(opened)
+    if stale.is_empty() {
+        return Ok(opened);
+    }
+    let without: Arc<dyn Transform> = Arc::new(WithoutTables(from.stale_tables().map(str::to_owned).collect()));
+    Ok(Box::new(Transformed::new(opened, &without)))
 }
 
 /// Checks the source before a resync. A repair that `is_requested` is meant to remove items, and is never held.

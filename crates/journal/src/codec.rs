@@ -52,6 +52,7 @@ pub(crate) mod kind {
     pub(in super::super) const BEGAN: u8 = 5;
     pub(in super::super) const ENDED: u8 = 6;
     pub(in super::super) const RELEASED: u8 = 7;
+    pub(in super::super) const CONTINUED: u8 = 8;
 }
 
 /// The fields at the beginning of a run, which holds consecutive changes of one partition.

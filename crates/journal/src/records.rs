@@ -32,6 +32,13 @@ pub enum Note {
         /// position or never appears again.
         lost: Checkpoint,
     },
+    /// The first note of a segment. Only the changes of single tables are missing around the gap before it.
+    Continued {
+        /// Where the changes of all other tables continue.
+        at: Checkpoint,
+        /// The tables whose changes are left out from here on.
+        without: Vec<String>,
+    },
     /// These partitions have ended, and the journal stops tracking their positions.
     Forgot(Checkpoint),
     /// A snapshot begins. Its pages follow, and between them the changes that happen at the same time.
@@ -97,7 +104,7 @@ impl JournalState {
                     (open.ended, open.ended_at) = (sequence, *at);
                 }
             }
-            Note::Released(_) => {}
+            Note::Continued { .. } | Note::Released(_) => {}
         }
     }
 
@@ -277,6 +284,11 @@ pub(crate) fn encode_note(out: &mut Vec<u8>, note: &Note) {
             put(out, (kind::GAP, *at, why.as_str()));
             put_checkpoint(out, lost);
         }
+        Note::Continued { at, without } => {
+            put(out, (kind::CONTINUED, without.len() as u32));
+            without.iter().for_each(|table| put(out, table.as_str()));
+            put_checkpoint(out, at);
+        }
         Note::Forgot(positions) => {
             put(out, kind::FORGOT);
             put_checkpoint(out, positions);
@@ -332,6 +344,11 @@ pub(crate) fn decode(records: &[u8], used: &mut usize, tables: &mut Tables) -> R
         kind::GAP => {
             let (at, why): (Micros, &str) = take(rest)?;
             Record::Note(Note::Gap { at, why: why.to_owned(), lost: take_checkpoint(rest)? })
+        }
+        kind::CONTINUED => {
+            let without =
+                (0..take::<u32>(rest)?).map(|_| take::<&str>(rest).map(str::to_owned)).collect::<Result<_>>()?;
+            Record::Note(Note::Continued { without, at: take_checkpoint(rest)? })
         }
         kind::FORGOT => Record::Note(Note::Forgot(take_checkpoint(rest)?)),
         kind::BEGAN => {

@@ -114,7 +114,8 @@ impl Reader {
         }
         for first in segments(&*disk)?.into_iter().rev() {
             let Some(state) = state_at_segment(&disk, &keys, first)? else { continue };
-            if begins_too_late(&state.reached, &from, &end) {
+            let begin = if state.reached.is_empty() { continued_at(&disk, &keys, first) } else { state.reached };
+            if begins_too_late(&begin, &from, &end) {
                 continue;
             }
             let mut reader = Self::at_segment(disk, keys, first);
@@ -156,6 +157,7 @@ impl Reader {
         self.from = Some(from.clone());
         self.skip_until(u64::MAX, |fetched, run| match fetched {
             Fetched::Run => !has_consumed(from, run),
+            Fetched::Note(Note::Continued { at, .. }) => at.covers(from),
             Fetched::Note(note) => matches!(note, Note::Gap { .. }),
             _ => false,
         })?;
@@ -234,6 +236,15 @@ fn has_consumed(from: &Checkpoint, run: &Batch) -> bool {
 /// Returns the state of the journal where the segment `first` begins, or `None` if that segment has no sound frame yet.
 fn state_at_segment(disk: &Arc<dyn Disk>, keys: &Keys, first: u64) -> Result<Option<JournalState>> {
     Reader::at_segment(Arc::clone(disk), keys.clone(), first).initial_state()
+}
+
+/// Returns the positions at which the segment `first` continues the one before its gap; none if it does not. The reader
+/// that follows reports damage.
+fn continued_at(disk: &Arc<dyn Disk>, keys: &Keys, first: u64) -> Checkpoint {
+    match Reader::at_segment(Arc::clone(disk), keys.clone(), first).next(&mut Batch::unpooled(), 1, u64::MAX) {
+        Ok(Fetched::Note(Note::Continued { at, .. })) => at,
+        _ => Checkpoint::default(),
+    }
 }
 
 /// Returns the state at the journal's end, from the newest segment that holds frames.

@@ -142,6 +142,14 @@ impl Writer {
         front.note(&Note::Gap { at: now, why: why.to_owned(), lost }, now)
     }
 
+    /// Records that the journal continues `at` the same positions after its last gap, `without` some tables.
+    ///
+    /// # Errors
+    /// As [`Writer::gap`].
+    pub(crate) fn continued(&self, at: Checkpoint, without: Vec<String>, now: Micros) -> Result<u64> {
+        self.front().note(&Note::Continued { at, without }, now)
+    }
+
     /// Records that the journal stops tracking these `partitions`, which have ended.
     ///
     /// # Errors

@@ -78,7 +78,7 @@ struct Follower {
     partition: Arc<Partition>,
     id: PartitionId,
     metadata: Metadata,
-    /// The names of the tables that the destination is prepared for.
+    /// The names of the tables that the destination is prepared for, or leaves out.
     prepared: HashSet<String>,
     /// The point after the last record that was read.
     log_position: LogPosition,
@@ -101,7 +101,8 @@ impl Follower {
         let sent = from.get(&id).clone();
         let log_position = LogPosition::of(&sent).ok_or_else(|| replaced(topic))?;
         let mut metadata = topic.cached();
-        let prepared = store::tables(topic, &mut metadata)?.iter().map(|table| table.name.clone()).collect();
+        let tables = store::tables(topic, &mut metadata)?;
+        let prepared = tables.iter().map(|table| &*table.name).chain(from.stale_tables()).map(str::to_owned).collect();
         let start = [(i32::from(partition.index), log_position.offset)];
         let reader = PartitionReader::open(&topic.cluster, &topic.options.topic, &start, prefetch)?;
         let (skip, table, scratch, seal, plain) = (sent.ordinal(), None, Vec::new(), topic.seal(&state), Vec::new());
@@ -197,7 +198,8 @@ impl Follower {
         }
         let table = self.partition.topic.table(&mut self.metadata, id)?;
         if !self.prepared.contains(&table.name) {
-            return Err(Error::position_lost(format!("the capture has added or dropped table {}", table.name)));
+            let what = format!("the capture has added or dropped table {}", table.name);
+            return Err(Error::position_lost(what).in_tables([&table.name]));
         }
         Ok(self.table.insert((id, batch.table(&table))).1)
     }

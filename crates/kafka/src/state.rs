@@ -133,7 +133,8 @@ impl CaptureState {
         };
         self.is_whole =
             has(|entry| matches!(entry, CheckpointEntry::Settled(_) | CheckpointEntry::Walk(WalkId::Clone(_))))
-                && !has(|entry| entry == CheckpointEntry::Replaced);
+                && !has(|entry| entry == CheckpointEntry::Replaced)
+                && !checkpoint.stale_tables().any(|name| self.tables.contains_key(name));
     }
 
     /// Returns the name of a partition in checkpoints.

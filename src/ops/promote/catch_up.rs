@@ -222,6 +222,11 @@ async fn wait_and_verify(
             }
             arrived => arrived?,
         }
+        let stale = Vec::from_iter(status.get().stale_tables.into_keys());
+        if !receipt.source_used && !stale.is_empty() {
+            let lacking = Fact::Risky(super::lacking_changes(stale.iter().map(String::as_str)));
+            admit(&format!("promote {}", receipt.pipeline), [lacking], confirmed)?;
+        }
     }
     if !receipt.source_used {
         return Ok(());
@@ -249,7 +254,7 @@ async fn wait_and_verify(
         (compare(config, &route.pipeline).await, before)
     };
     let compared = async {
-        Box::pin(align_schema(route, confirmed)).await?;
+        Box::pin(align_schema(route, Alignment::Replica, confirmed)).await?;
         Result::Ok(compared.await)
     };
     let (compared, before) = tokio::select! {
@@ -277,9 +282,9 @@ async fn until_silent(route: &Route, status: Option<&StatusHandle>) {
     }
 }
 
-/// Creates what a database's schema lacks, and fails if it still differs from the source's.
-async fn align_schema(route: &Route, confirmed: Permissions) -> Result<()> {
-    let found = schema::align(route, None, Alignment::Replica).await?;
+/// Aligns a database's schema, and fails if it still differs from the source's.
+pub(super) async fn align_schema(route: &Route, how: Alignment, confirmed: Permissions) -> Result<()> {
+    let found = schema::align(route, None, how).await?;
     admit(&format!("promote {}", route.id), schema::summary(&found, Level::Error).map(Fact::Risky), confirmed)
 }
 

@@ -9,9 +9,10 @@
 //!
 //! Invariant: every step may be repeated. After a crash at any point, run the same command again to finish.
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
-use driftless_core::endpoint::Side;
+use driftless_core::endpoint::{Alignment, Side};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{Claim, Finding, Level, Micros, Owner, PipelineRecord};
@@ -175,8 +176,9 @@ impl Replica {
     }
 
     /// Compares both sides as the promotion would, if that needs no write.
-    pub(crate) async fn rehearse(&self, config: &Config) -> Result<()> {
+    pub(crate) async fn rehearse(&self, config: &Config, confirmed: Permissions) -> Result<()> {
         for pipeline in self.slices.iter().filter(|_| self.is_current && self.receipt.source_used) {
+            Box::pin(catch_up::align_schema(&Route::open(config, pipeline)?, Alignment::DryRun, confirmed)).await?;
             catch_up::compare(config, pipeline).await?;
         }
         Ok(())
@@ -258,11 +260,16 @@ impl Observed {
     /// Adds to `receipt` the stale tables that the promotion cannot resync.
     fn judge_tables(&self, is_lost: bool, receipt: &mut Receipt) {
         let frontier = self.seen.record.as_ref().map(PipelineRecord::frontier).unwrap_or_default();
-        let stale = frontier.stale_tables().collect::<Vec<_>>().join(", ");
         let stopped = self.view.reasons.iter().filter(|why| matches!(why, Reason::StoppedTables(..)));
         let stopped: Reasons = stopped.cloned().collect();
+        // The source may have gone before the running process could record what it has found.
+        let found = self.view.reasons.iter().flat_map(|why| match why {
+            Reason::StaleTables(names) | Reason::StoppedTables(names, _) => &names[..],
+            _ => &[],
+        });
+        let stale: BTreeSet<_> = frontier.stale_tables().chain(found.map(String::as_str)).collect();
         if is_lost && !stale.is_empty() {
-            receipt.replica_errors.push(format!("these tables lack changes that the others have: {stale}"));
+            receipt.replica_errors.push(lacking_changes(stale.into_iter()));
         } else if !is_lost && !stopped.is_empty() {
             receipt.refusals.push(stopped.to_string());
         }
@@ -338,6 +345,11 @@ impl Observed {
         receipt.refusals.dedup();
         Ok(())
     }
+}
+
+/// Returns the objection to a replica with these `stale` tables.
+fn lacking_changes<'n>(stale: impl Iterator<Item = &'n str>) -> String {
+    format!("these tables lack changes that the others have: {}", stale.collect::<Vec<_>>().join(", "))
 }
 
 /// Whether a destination without a record may be promoted: `restore` has filled it, or it was live before.

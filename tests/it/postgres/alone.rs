@@ -9,10 +9,11 @@ use driftless_testkit::until::PATIENCE;
 
 use super::tables::{route, until_alike};
 
-const TABLES: &str = "create table beside (id serial primary key, v text); insert into beside (v) values ('a');
+pub(super) const TABLES: &str =
+    "create table beside (id serial primary key, v text); insert into beside (v) values ('a');
     create table t (id int primary key, v text not null, n int unique check (n < 900));
     insert into t select i, 'v' || i, i from generate_series(1, 50) i";
-const ROWS: &str = "select to_jsonb(t) from t order by 1";
+pub(super) const ROWS: &str = "select to_jsonb(t) from t order by 1";
 
 /// Waits until the status says that a table is stopped, and has `statement` as the remedy.
 pub(super) fn until_stopped(site: &Site, statement: &str) {
@@ -31,14 +32,29 @@ fn paste((_, sink, site): &(PgDb, PgDb, Site), words: &[&str]) {
     }
 }
 
-fn others_continue(route: &(PgDb, PgDb, Site)) {
+pub(super) fn others_continue(route: &(PgDb, PgDb, Site)) {
     route.0.run("insert into beside default values");
     until_alike(route, "select count(*) from beside");
 }
 
+/// Returns a route with `more` lines of configuration.
+pub(super) fn route_with(name: &str, more: &str) -> (PgDb, PgDb, Site) {
+    let (source, sink, site) = route(name);
+    writeln!(std::fs::File::options().append(true).open(site.config()).unwrap(), "{more}").unwrap();
+    (source, sink, site)
+}
+
+pub(super) const JOURNAL: &str = "journal: { enabled: true, snapshot_every: 24h }";
+pub(super) const BRAKE: &str = "brake: { enabled: true }";
+
 #[test]
 fn a_new_table_has_no_other_table_compared() {
-    let route @ (source, sink, site) = &route("alone_new");
+    for (name, more) in [("alone_new", ""), ("alone_new_journal", JOURNAL), ("alone_new_brake", BRAKE)] {
+        add_a_table(&route_with(name, more));
+    }
+}
+
+fn add_a_table(route @ (source, sink, site): &(PgDb, PgDb, Site)) {
     source.run(TABLES);
     site.timing("tables=300ms");
     let _program = site.start("run", &[]);
@@ -54,8 +70,13 @@ fn a_new_table_has_no_other_table_compared() {
 #[test]
 #[ignore = "make test-long"]
 fn a_migration_stops_only_its_table_until_its_statement_is_run() {
-    for (name, is_running) in [("alone_running", true), ("alone_resting", false)] {
-        let route @ (source, sink, site) = &route(name);
+    for (name, is_running, more) in [
+        ("alone_running", true, ""),
+        ("alone_resting", false, ""),
+        ("journal_running", true, JOURNAL),
+        ("journal_resting", false, JOURNAL),
+    ] {
+        let route @ (source, sink, site) = &route_with(name, more);
         source.run(TABLES);
         site.timing("tables=300ms");
         let mut program = Some(site.start("run", &[]));
@@ -250,4 +271,37 @@ fn an_enum_loses_a_label_by_statements() {
         source.run("insert into t values (99, 'new', 99, 'a')");
         until_alike(route, "select count(*), pg_typeof(e) from t group by 2");
     });
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_type_loses_an_attribute_by_a_statement() {
+    let setup = "create type pair as (a int, b int); alter table t add p pair; update t set p = (id, 7)";
+    after("alone_attribute", setup, "alter type pair drop attribute a", |route @ (_, sink, site)| {
+        let remedy = r#"alter type "public"."pair" drop attribute "a""#;
+        until_stopped(site, remedy);
+        others_continue(route);
+        sink.run(remedy);
+        until_alike(route, ROWS);
+    });
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_column_that_the_operator_adds_or_drops_gets_the_values_of_the_source() {
+    let route @ (source, sink, site) = &route("alone_by_hand");
+    source.run(&format!("{TABLES}; alter table t add note text; update t set note = v"));
+    let (migration, drop) = ("alter table t add at timestamptz not null default now()", "alter table t drop note");
+    for step in [&[][..], &[(source, migration), (sink, migration)], &[(sink, drop)]] {
+        step.iter().for_each(|(side, sql)| std::mem::drop(side.run(sql)));
+        let program = site.start("run", &[]);
+        site.until_caught_up(PATIENCE);
+        assert_eq!(sink.run(ROWS), source.run(ROWS));
+        assert!(program.stop(PATIENCE).success());
+    }
+    let _program = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    sink.run(drop);
+    source.run("update t set v = 'other' where id = 1");
+    until_alike(route, ROWS);
 }

@@ -7,6 +7,7 @@ use driftless_core::error::Fault;
 use driftless_postgres::{Endpoint, Options, Session};
 use driftless_testkit::pg::{self};
 use driftless_testkit::pg_tls::{elsewhere, secure};
+use driftless_testkit::program::Site;
 
 #[test]
 fn a_remote_server_is_verified_with_the_systems_roots() {
@@ -49,4 +50,20 @@ async fn a_rotated_password_is_read_from_its_file() {
         endpoint.replication().await.unwrap();
         endpoint.session(&Session::ADMIN).await.unwrap();
     }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn the_schema_is_copied_over_verified_tls() {
+    let (server, roots) = (&secure().pg, secure().certs.join("ca.crt"));
+    let [from, to] = ["tls_from", "tls_to"].map(|hint| server.database(hint));
+    server.psql(&from, "create table t (id int primary key); insert into t values (1); create view v as table t");
+    let side = |database: &str| {
+        let tls = format!("sslmode=verify-full sslrootcert={} channel_binding=require", roots.display());
+        let login = format!("port={} user=postgres password={} dbname={database}", server.port, pg::PASSWORD);
+        format!("type: postgresql, layout: raw, conn_string: 'host=localhost {login} {tls}'")
+    };
+    let yaml = format!("name: tls\nsrc: {{ {}, tables: ['public.*'] }}\ndst: {{ {} }}", side(&from), side(&to));
+    Site::new("tls", &yaml).done("clone", &[]);
+    assert_eq!(server.psql(&to, "table v"), "1");
 }

@@ -2,6 +2,7 @@
 
 mod alone;
 mod altered;
+mod buffered;
 mod check;
 mod connecting;
 mod failover;

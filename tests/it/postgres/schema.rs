@@ -59,6 +59,7 @@ fn the_application_can_write_at_once_after_a_cutover() {
         source.run(&write);
         source.run(&format!("set role {name}_owner; create sequence late; select nextval('late')"));
         site.until_caught_up(PATIENCE);
+        site.done("promote", &["--dry-run"]);
         let promoted = site.run("promote", &[]);
         assert!(
             promoted.stdout.contains("Point the application at postgresql"),
@@ -107,8 +108,10 @@ fn additions_are_followed_and_other_migrations_come_with_their_statements() {
     site.until("the status names the difference", PATIENCE, |status| {
         status["reason"].to_string().contains("schemas differ")
     });
-    let refused = site.run("promote", &[]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("schemas differ"), "{}", refused.stderr);
+    for options in [&["--dry-run"][..], &[]] {
+        let refused = site.run("promote", options);
+        assert!(refused.code == Some(2) && refused.stderr.contains("schemas differ"), "{}", refused.stderr);
+    }
     for line in site.run("check", &["--json"]).stdout.lines() {
         let finding: serde_json::Value = serde_json::from_str(line).unwrap();
         if finding["what"].as_str().is_some_and(|what| what.contains(" in schema ")) {

@@ -82,6 +82,11 @@ impl Checkpoint {
         self.0.iter().filter_map(|(partition, position)| Some((CheckpointEntry::of(partition)?, position)))
     }
 
+    /// Returns whether a position of the source lies in the middle of a transaction.
+    pub fn is_within_transaction(&self) -> bool {
+        self.iter().any(|(partition, at)| !partition.is_engine() && at.ordinal() > 0)
+    }
+
     /// Returns the names in all entries of the kind [`CheckpointEntry::Stale`].
     pub fn stale_tables(&self) -> impl Iterator<Item = &str> {
         self.entries().filter_map(|(entry, _)| if let CheckpointEntry::Stale(name) = entry { Some(name) } else { None })

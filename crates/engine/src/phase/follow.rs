@@ -227,7 +227,7 @@ impl<'p> SideTasks<'p> {
     /// Has the stale tables refitted. Returns some, once the lanes have received the tail up to their head.
     fn next_refitted(&mut self, claimed: &ClaimedLanes<'p>) -> Option<Refitted> {
         if self.refitting.is_none() && self.refitted.is_none() && self.building.is_none() {
-            self.refitting = Some(Box::pin(stale_tables::refit(claimed.pipeline)));
+            self.refitting = Some(Box::pin(stale_tables::refit(claimed.pipeline, hold::brake_for_resync(claimed))));
         }
         self.refitted.take_if(|next| claimed.dispatcher.routed().covers(&next.head) && !claimed.dispatcher.is_open())
     }

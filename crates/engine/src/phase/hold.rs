@@ -170,9 +170,7 @@ pub(crate) fn on_harm(
 /// Reads the source, and returns a hold if a resync would destroy the replica. That is known before the first write, so
 /// the held replica is still a state that the source had.
 pub(crate) fn judge_resync<'p>(claimed: &ClaimedLanes<'p>) -> Fut<'p, Option<Hold>> {
-    let pipeline = claimed.pipeline;
-    let removes = !claimed.foreign || pipeline.settings.permissions.prune;
-    let brake = claimed.dispatcher.brake.clone().filter(|brake| brake.is_armed && removes);
+    let (pipeline, brake) = (claimed.pipeline, brake_for_resync(claimed));
     let gap_in = Some(plan::generation(std::slice::from_ref(claimed.dispatcher.routed())));
     Box::pin(async move {
         let Some(brake) = brake else { return Ok(None) };
@@ -180,6 +178,12 @@ pub(crate) fn judge_resync<'p>(claimed: &ClaimedLanes<'p>) -> Fut<'p, Option<Hol
         waiting("the source to list its items", each_row(&*pipeline.source_store, |row| removed.strike(row))).await?;
         Ok(brake.judge_resync(&removed).map(|damage| Hold { gap_in, ..hold_now(pipeline, damage) }))
     })
+}
+
+/// Returns a copy of the brake, if it must judge a resync.
+pub(crate) fn brake_for_resync(claimed: &ClaimedLanes<'_>) -> Option<Brake> {
+    let removes = !claimed.foreign || claimed.pipeline.settings.permissions.prune;
+    claimed.dispatcher.brake.clone().filter(|brake| brake.is_armed && removes)
 }
 
 fn hold_now(pipeline: &Pipeline, damage: Damage) -> Hold {

@@ -13,12 +13,17 @@
 //! a crash the table begins at step 1.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::slice;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Checkpoint, CheckpointEntry, PartitionId, Position, Table};
+use driftless_core::model::{Batch, Checkpoint, CheckpointEntry, Damage, Edit, PartitionId, Position, Row, Table};
+use driftless_core::pages::Pages;
+use driftless_core::store::Store;
+use driftless_core::transform::Transform;
 
+use crate::brake::Brake;
 use crate::claimed_lanes::ClaimedLanes;
 use crate::diff::tally::Tally;
 use crate::phase::covered_tables;
@@ -37,21 +42,20 @@ pub(crate) fn may_isolate(claimed: &ClaimedLanes<'_>) -> bool {
 /// Takes over the stale tables of the checkpoint, unless `plan` resyncs all tables anyway.
 ///
 /// # Errors
-/// PositionLost, if there are some and the settings no longer allow that.
+/// PositionLost, if there are some and they cannot be resynced alone.
 pub(crate) fn resume(claimed: &ClaimedLanes<'_>, plan: &Plan) -> Result<()> {
     if matches!(plan, Plan::Begin { .. }) {
         claimed.pipeline.status.update(|status| status.stale_tables.clear());
         return Ok(());
     }
-    let names: Vec<_> = claimed.dispatcher.routed().stale_tables().collect();
-    if !names.is_empty() && !may_isolate(claimed) {
-        return Err(Error::position_lost(format!(
-            "cannot continue the replica: changes are missing in {}",
-            names.join(", ")
-        )));
+    let routed = claimed.dispatcher.routed();
+    add(claimed.pipeline, routed.stale_tables(), "the destination has it as unfinished");
+    let names = Vec::from_iter(claimed.pipeline.status.get().stale_tables.into_keys()).join(", ");
+    // Within a transaction, a position counts the changes of the tables that the last tail had.
+    if names.is_empty() || may_isolate(claimed) && !routed.is_within_transaction() {
+        return Ok(());
     }
-    add(claimed.pipeline, names, "the last process did not finish this");
-    Ok(())
+    Err(Error::position_lost(format!("cannot continue the replica: changes are missing in {names}")))
 }
 
 /// Makes tables stale. Returns those that already were.
@@ -113,7 +117,30 @@ pub(crate) async fn refuse_wiped(pipeline: &Pipeline) -> Result<()> {
         // The stores show only streamed tables. If none can be streamed, `refit` reports why.
         drop(pipeline.source.resync_position().await);
     }
-    preflight::refuse_untrusted_source(pipeline).await
+    refuse_untrusted(pipeline).await
+}
+
+async fn refuse_untrusted(pipeline: &Pipeline) -> Result<()> {
+    match preflight::untrusted_source(pipeline).await? {
+        Some(fact) if pipeline.settings.brake.is_some() && !pipeline.permissions().overrides(&fact) => {
+            Err(for_the_brake(&fact.harm()))
+        }
+        fact => fact.map_or(Ok(()), |fact| pipeline.admit(preflight::UPDATE, fact)),
+    }
+}
+
+/// Returns the error that asks for a resync of all tables. The brake holds that before its first write.
+fn for_the_brake(damage: &dyn Display) -> Error {
+    Error::position_lost(format!("cannot resync single tables: {damage}"))
+}
+
+/// Leaves out the changes of the tables with these names.
+pub(crate) struct WithoutTables(pub(crate) BTreeSet<String>);
+
+impl Transform for WithoutTables {
+    fn rows(&self, batch: &mut Batch) -> Result<()> {
+        batch.edit(|row, _| Ok(if self.0.contains(&row.table.name) { Edit::LeaveOut } else { Edit::Keep }))
+    }
 }
 
 /// Removes the stale tables from `tables`.
@@ -144,8 +171,8 @@ pub(crate) struct Refitted {
 /// Waits until some stale tables are ready for their resync.
 ///
 /// # Errors
-/// If the source cannot be trusted.
-pub(crate) async fn refit(pipeline: &Pipeline) -> Result<Refitted> {
+/// If the source cannot be trusted, or if a resync would trip the `brake`.
+pub(crate) async fn refit(pipeline: &Pipeline, brake: Option<Brake>) -> Result<Refitted> {
     let periods = pipeline.settings.timing.periods;
     loop {
         // A table that fails ends the resync of those beside it, so stopped tables come last.
@@ -155,14 +182,15 @@ pub(crate) async fn refit(pipeline: &Pipeline) -> Result<Refitted> {
         }
         let stale = pipeline.status.get().stale_tables.into_iter();
         let names: BTreeSet<_> = stale.filter(|(_, table)| is_retry || table.is_due).map(|(name, _)| name).collect();
-        let refitted = match preflight::refuse_untrusted_source(pipeline).await {
-            Ok(()) => try_refit(pipeline, names.clone()).await,
+        let refitted = match refuse_untrusted(pipeline).await {
+            Ok(()) => try_refit(pipeline, names.clone(), brake.as_ref()).await,
             Err(error) if error.fault().is_recoverable() => Err(error),
             Err(error) => return Err(error),
         };
         match refitted {
-            Ok(refitted) if refitted.names.is_empty() => {}
-            Ok(refitted) => {
+            Ok(Err(damage)) => return Err(for_the_brake(&damage)),
+            Ok(Ok(refitted)) if refitted.names.is_empty() => {}
+            Ok(Ok(refitted)) => {
                 pipeline.status.update(|status| {
                     status.stale_tables.iter_mut().for_each(|(name, one)| one.is_due = refitted.names.contains(name));
                 });
@@ -182,7 +210,35 @@ fn is_overdue(pipeline: &Pipeline, names: &BTreeSet<String>) -> bool {
     names.iter().filter_map(|name| stale.get(name)).all(|table| pipeline.clock.now() > table.since + limit)
 }
 
-async fn try_refit(pipeline: &Pipeline, mut names: BTreeSet<String>) -> Result<Refitted> {
+/// Returns the damage that a resync of `tables` would do. Reads the sink again: if the source did not stream a table when
+/// the session began, the census lacks it.
+async fn judge(pipeline: &Pipeline, tables: &[Arc<Table>], brake: &Brake) -> Result<Option<Damage>> {
+    let mut brake = brake.without_census();
+    each_row_of(&*pipeline.sink_store, tables, |row| brake.note(row, true)).await?;
+    let mut removed = brake.clone();
+    each_row_of(&*pipeline.source_store, tables, |row| removed.strike(row)).await?;
+    Ok(brake.judge_resync(&removed))
+}
+
+async fn each_row_of(store: &dyn Store, tables: &[Arc<Table>], mut visit: impl FnMut(Row<'_>) + Send) -> Result<()> {
+    /// LIMIT: bytes of a page.
+    const PAGE_BYTES: usize = 2 << 20;
+    for range in store.ranges(1).await? {
+        let mut pages = Pages::new(store, &range, PAGE_BYTES);
+        while tables.iter().any(|table| table.name == range.table.name)
+            && let Some(page) = pages.next().await?
+        {
+            page.rows().for_each(&mut visit);
+        }
+    }
+    Ok(())
+}
+
+async fn try_refit(
+    pipeline: &Pipeline,
+    mut names: BTreeSet<String>,
+    brake: Option<&Brake>,
+) -> Result<Result<Refitted, Damage>> {
     pipeline.source.resync_position().await?;
     let store = &*pipeline.source_store;
     let (tables, others): (Vec<_>, Vec<_>) =
@@ -195,6 +251,12 @@ async fn try_refit(pipeline: &Pipeline, mut names: BTreeSet<String>) -> Result<R
     // Take the stamps at once: they must not be newer than the definitions.
     let stamp = |tables| Checkpoint::from_iter(covered_tables::entries(store, tables));
     let (others, stamps) = (stamp(&others), tables.chunks(1).map(stamp).collect::<Vec<_>>());
+    // The sink may drop partitions.
+    if let Some(brake) = brake
+        && let Some(damage) = judge(pipeline, &tables, brake).await?
+    {
+        return Ok(Err(damage));
+    }
     let all_fit = tables.len() > 1 && pipeline.sink.refit(&tables).await.is_ok();
     let (mut fitting, mut entries) = (Vec::new(), Checkpoint::default());
     for (table, stamp) in tables.into_iter().zip(stamps) {
@@ -210,7 +272,7 @@ async fn try_refit(pipeline: &Pipeline, mut names: BTreeSet<String>) -> Result<R
             }
         }
     }
-    Ok(Refitted { names, head: pipeline.source.head().await?.tail(), tables: fitting, entries, others })
+    Ok(Ok(Refitted { names, head: pipeline.source.head().await?.tail(), tables: fitting, entries, others }))
 }
 
 impl Refitted {

@@ -11,7 +11,7 @@ use driftless_core::source::{Fut, Tail};
 
 use super::hub::copy_of;
 use super::{Relay, Running, blocking};
-use crate::Writer;
+use crate::{Snapshot, Writer};
 
 /// The caller that needs a capture. It determines where the capture begins after a gap, or in an empty journal.
 #[derive(Clone, Copy)]
@@ -33,7 +33,7 @@ impl Relay {
     /// such a gap only on a read, not when their stream is opened.
     fn was_lost(&self) -> bool {
         let ended = self.last_hub().as_ref().and_then(|hub| hub.ended());
-        ended.is_some_and(|error| error.fault() == Fault::PositionLost)
+        ended.is_some_and(|error| error.fault() == Fault::PositionLost && !self.left_out.isolates(&error))
     }
 
     /// Starts a capture for `requester` where the journal ends. If that is impossible, records a gap first.
@@ -61,7 +61,7 @@ impl Relay {
                 true => Err(Error::position_lost("the journal ends before the position of a destination")),
             };
             match joined {
-                Ok(tail) => return self.begin(writer, snapshot, tail),
+                Ok(tail) => return self.continue_capture(writer, snapshot, tail).await,
                 Err(error) if error.fault() == Fault::PositionLost => gap = Some(error.to_string()),
                 // Begin anyway: the destination gets what the journal holds, even if the source never answers again.
                 Err(error) if error.fault().is_recoverable() && matches!(requester, Requester::Follower(..)) => {
@@ -88,13 +88,30 @@ impl Relay {
             if !is_short {
                 self.invalidate_readers(sink).await?;
             }
-            let partitions: Vec<PartitionId> = reached.iter().map(|(partition, _)| partition.clone()).collect();
-            writer.gap(&partitions, &why, (self.settings.now)())?;
+            writer.gap(&partitions(&reached), &why, (self.settings.now)())?;
             // A snapshot from before the gap cannot restore anything after it.
             snapshot = None;
         }
-        self.write_positions(&writer, from).await?;
+        self.write_positions(&writer, from, false).await?;
         self.begin(writer, snapshot, tail)
+    }
+
+    /// Starts a capture of `tail`, which begins where the journal ends. Records a gap if it has other tables.
+    pub(super) async fn continue_capture(
+        &self,
+        writer: Writer,
+        snapshot: Option<Snapshot>,
+        tail: Box<dyn Tail>,
+    ) -> Result<Running> {
+        let (now, next) = (self.left_out.now.lock().clone(), self.left_out.next.lock().clone());
+        if now == next {
+            return self.begin(writer, snapshot, tail);
+        }
+        let (reached, tables) = (writer.reached(), Vec::from_iter(now.union(&next).map(String::as_str)).join(", "));
+        let why = format!("the source's schema has changed in {tables}");
+        writer.gap(&partitions(&reached), &why, (self.settings.now)())?;
+        self.write_positions(&writer, reached, true).await?;
+        self.begin(writer, None, tail)
     }
 
     async fn follow_snapshot_position(&self, again: bool) -> Result<(Checkpoint, Box<dyn Tail>)> {
@@ -115,25 +132,35 @@ impl Relay {
     }
 
     /// Writes the position of each partition in `from` into the journal. So a reader knows these positions even before
-    /// the first change.
-    async fn write_positions(&self, writer: &Writer, from: Checkpoint) -> Result<()> {
-        let (writer, now) = (writer.clone(), (self.settings.now)());
+    /// the first change. `is_continued` says that the journal has ended there before its gap.
+    async fn write_positions(&self, writer: &Writer, from: Checkpoint, is_continued: bool) -> Result<()> {
+        let (writer, now, next) = (writer.clone(), (self.settings.now)(), self.left_out.next.lock().clone());
+        let without = Vec::from_iter(next.iter().cloned());
         blocking("begin the journal", move || {
+            if is_continued || !without.is_empty() {
+                writer.continued(from.clone(), without, now)?;
+            }
             for (partition, position) in from.iter().filter(|(_, position)| **position != Position::End) {
                 let mut batch = Batch::unpooled();
                 batch.begin(partition, position.clone(), Steps::Ordinal);
                 batch.resume_at(position.clone());
                 writer.append(&batch, now)?;
             }
-            writer.commit().map(drop)
+            writer.commit()
         })
-        .await
+        .await?;
+        *self.left_out.now.lock() = next;
+        Ok(())
     }
 
     /// Pins the underlying source, not the journal. Set `again` if the source was pinned before.
     pub(super) async fn source_snapshot_position(&self, again: bool) -> Result<Checkpoint> {
         if again { self.source.resync_position().await } else { self.source.snapshot_position().await }
     }
+}
+
+fn partitions(checkpoint: &Checkpoint) -> Vec<PartitionId> {
+    checkpoint.iter().map(|(partition, _)| partition.clone()).collect()
 }
 
 /// The tail of a source that does not answer: fails at once, with the reason.

@@ -1,16 +1,18 @@
 //! The capture is the only reader of a source. It passes the source's batches to the ring (the newest batches in
 //! memory) and to the appender (which writes the journal), and tells the source what it may forget.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
-use driftless_core::error::{Error, Result};
+use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, PartitionId};
 use driftless_core::source::{Fut, Source, Tail};
 
 use super::appender::Request;
 use super::hub::Hub;
+use super::left_out::{LeftOut, Tables};
 
 /// LIMIT: how often the capture requests the source's head, as a multiple of `Periods::tick`. It asks only while the
 /// journal tracks ended partitions. Once the head no longer lists such a partition, the journal may forget it.
@@ -23,9 +25,11 @@ pub(super) async fn run(
     tail: Box<dyn Tail>,
     hub: Arc<Hub>,
     requests: Sender<Request>,
+    left_out: Arc<LeftOut>,
     tick: Duration,
 ) {
-    if let Err(error) = follow(&*source, tail, &hub, &requests, tick).await {
+    if let Err(error) = follow(&*source, tail, &hub, &requests, &left_out, tick).await {
+        left_out.blame(&error);
         hub.fail(&error);
     }
 }
@@ -45,15 +49,22 @@ async fn follow(
     mut tail: Box<dyn Tail>,
     hub: &Hub,
     requests: &Sender<Request>,
+    left_out: &LeftOut,
     tick: Duration,
 ) -> Result<()> {
     let mut releases = hub.releases();
     let mut look = tokio::time::interval(tick);
     releases.mark_changed();
     let (mut head_request, mut looks): (Option<HeadRequest<'_>>, u32) = (None, 0);
+    let (mut returning, mut returned, mut is_open) = (pin!(left_out.returning(source, hub, tick)), None, false);
     loop {
+        if let Some(tables) = returned.take_if(|_| !is_open) {
+            left_out.next.lock().retain(|name| !Tables::contains(&tables, name));
+            return Err(Error::new(Fault::StageLost, "some tables come back into the journal"));
+        }
         tokio::select! {
             biased;
+            tables = &mut returning, if returned.is_none() => returned = Some(tables),
             changed = releases.changed() => {
                 changed.map_err(|_| Error::bug("cannot capture the source: the shared state was dropped"))?;
                 let upto = releases.borrow_and_update().clone();
@@ -78,6 +89,7 @@ async fn follow(
             }
             batch = tail.next() => {
                 let batch = Arc::new(batch?);
+                is_open = batch.is_open();
                 let number = hub.push(Arc::clone(&batch));
                 let gone = |_| Error::transient("cannot capture the source: the journal's writer has stopped");
                 // This never blocks. The number of batches in the pool limits what the channel holds.

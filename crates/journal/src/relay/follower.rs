@@ -15,10 +15,11 @@ use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 
 use super::hub::Hub;
+use super::left_out::Tables;
 use super::ring::Slot;
 use super::{Relay, blocking};
 use crate::reader::ResumePoint;
-use crate::{Alias, Disk, Fetched, Keys, Reader, aliases, records};
+use crate::{Alias, Disk, Fetched, Keys, Note, Reader, aliases, records};
 
 /// Where the next batch comes from.
 enum ReadFrom {
@@ -64,6 +65,8 @@ pub(super) struct Follower {
     aliases: Vec<Alias>,
     /// Where the follower last stopped reading the journal. If the follower falls behind again, the search starts here.
     resume_point: Option<ResumePoint>,
+    /// The tables whose changes the destination does not expect.
+    stale: Tables,
 }
 
 impl Follower {
@@ -72,6 +75,7 @@ impl Follower {
     /// # Errors
     /// PositionLost, when the journal does not reach back to `from`, or ends before it.
     pub(super) async fn new(relay: &Relay, hub: &Arc<Hub>, name: &str, pool: &Pool, from: &Checkpoint) -> Result<Self> {
+        let (stale, from) = (from.stale_tables().map(str::to_owned).collect(), &from.tail());
         let mut follower = Self {
             hub: Arc::clone(hub),
             news: hub.news(),
@@ -85,6 +89,7 @@ impl Follower {
             delivered: from.clone(),
             aliases: Vec::new(),
             resume_point: None,
+            stale,
         };
         let (disk, keys, start) = (Arc::clone(&follower.disk), follower.keys.clone(), from.clone());
         let through = hub.durable().1;
@@ -181,6 +186,10 @@ impl Follower {
                 self.read_from = ReadFrom::Disk(catch_up);
                 self.track(&mut batch)?;
                 Ok(Some(batch))
+            }
+            Fetched::Note(Note::Continued { without, .. }) if without.iter().any(|name| !self.stale.contains(name)) => {
+                let lacking = without.into_iter().filter(|name| !self.stale.contains(name));
+                Err(Error::position_lost("the journal lacks changes, because of a schema change").in_tables(lacking))
             }
             // Skip snapshot pages and notes. If this destination lacks changes because of a gap, `self.track` fails at
             // the next batch.

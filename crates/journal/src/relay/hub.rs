@@ -16,9 +16,9 @@ use super::releases::Releases;
 use super::ring::{Ring, Slot};
 use crate::Snapshot;
 
-/// Returns a copy of `error` with the same fault and text, so that several followers can fail with it.
+/// Returns a copy of `error` with the same fault, text and tables, so that several followers can fail with it.
 pub(super) fn copy_of(error: &Error) -> Error {
-    Error::new(error.fault(), error.to_string())
+    Error::new(error.fault(), error.to_string()).in_tables(error.tables())
 }
 
 /// Records whether the appender has written a change that invalidates the current snapshot.

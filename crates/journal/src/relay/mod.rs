@@ -32,6 +32,7 @@ mod forget_tests;
 mod frame_index;
 mod hub;
 mod invalidation;
+mod left_out;
 mod releases;
 mod restart;
 mod ring;
@@ -61,6 +62,7 @@ use self::flusher::Flusher;
 use self::follower::Follower;
 use self::hub::Hub;
 use self::invalidation::ValidStarts;
+use self::left_out::LeftOut;
 pub use self::releases::Ack;
 use self::releases::Releases;
 pub use self::snapshot::Snapshots;
@@ -88,6 +90,8 @@ pub struct RelaySettings {
     pub retention: Retention,
     /// Settings of the snapshots; `None` for no snapshots.
     pub snapshots: Option<Snapshots>,
+    /// Whether the capture goes on without the tables that an error [blames](Error::in_tables), and takes them back later.
+    pub isolates_tables: bool,
     /// Returns the time, in microseconds since 1970.
     pub now: fn() -> Micros,
     /// How often the relay tidies the journal, checks the source and retries.
@@ -108,6 +112,7 @@ pub struct Relay {
     /// temporary file.
     cursor_lock: Arc<parking_lot::Mutex<()>>,
     valid_starts: ValidStarts,
+    left_out: Arc<LeftOut>,
     /// The snapshot position at which a capture has just begun.
     fresh_position: parking_lot::Mutex<Option<Checkpoint>>,
     /// The error, if the journal's disk has failed. Then no capture starts any more.
@@ -147,6 +152,7 @@ impl Relay {
     pub fn new(source: Arc<dyn Source>, settings: RelaySettings) -> Arc<Self> {
         Arc::new(Self {
             source,
+            left_out: Arc::new(LeftOut { is_allowed: settings.isolates_tables, ..LeftOut::default() }),
             settings,
             running: Mutex::new(None),
             stopping: Notify::new(),
@@ -274,7 +280,7 @@ impl Relay {
     /// Opens the source's stream at `from`. If the source no longer has the changes after `from`, most sources fail
     /// here, and some only while the stream is read.
     async fn follow(&self, from: &Checkpoint) -> Result<Box<dyn Tail>> {
-        self.source.tail(from, &self.pool()).await
+        self.left_out.tail(&*self.source, from, &self.pool()).await
     }
 
     fn pool(&self) -> Pool {
@@ -313,8 +319,9 @@ impl Relay {
         };
         appender.start().map_err(failed)?;
         let snapshots = self.snapshotter(&hub, &requests).map(|snapshotter| tokio::spawn(snapshotter.run()));
-        let tick = self.settings.periods.tick;
-        let capture = tokio::spawn(capture::run(Arc::clone(&self.source), tail, Arc::clone(&hub), requests, tick));
+        let (source, left_out, tick) =
+            (Arc::clone(&self.source), Arc::clone(&self.left_out), self.settings.periods.tick);
+        let capture = tokio::spawn(capture::run(source, tail, Arc::clone(&hub), requests, left_out, tick));
         Ok(Running { hub, capture, snapshots, written })
     }
 
@@ -331,6 +338,7 @@ impl Relay {
             every: Micros::try_from(settings.every.as_micros()).unwrap_or(Micros::MAX),
             hub: Arc::clone(hub),
             requests: requests.clone(),
+            left_out: Arc::clone(&self.left_out),
             now: self.settings.now,
         })
     }
@@ -364,7 +372,7 @@ impl Relay {
             () = stopping => return Ok(None),
             tail = self.follow(&from) => tail?,
         };
-        let begun = self.begin(writer, snapshot, tail)?;
+        let begun = self.continue_capture(writer, snapshot, tail).await?;
         Ok(Some(Arc::clone(&running.insert(begun).hub)))
     }
 
@@ -373,7 +381,12 @@ impl Relay {
     /// lack that position.
     async fn snapshot_position(self: &Arc<Self>, name: &str, again: bool) -> Result<Checkpoint> {
         self.fresh_position.lock().take();
-        let hub = self.ensure(Requester::Pin { again }).await?;
+        let mut hub = self.ensure(Requester::Pin { again }).await?;
+        // From the pin on, the journal must have the changes of every table that the source's store shows.
+        while !self.left_out.due(&*self.source).is_empty() {
+            drop(tokio::time::timeout(self.settings.periods.tick, hub.wait_for_end()).await);
+            hub = self.ensure(Requester::Pin { again }).await?;
+        }
         let start = hub.transaction_boundary().await?;
         // The source's store shows everything up to `start` only after a snapshot position that is not older.
         let fresh = self.fresh_position.lock().take();
@@ -389,7 +402,7 @@ impl Relay {
         let own = from.tail();
         let hub = self.ensure(Requester::Follower(name, &own)).await?;
         self.check_history((name, &own)).await?;
-        Ok(Box::new(Follower::new(self, &hub, name, pool, &own).await?))
+        Ok(Box::new(Follower::new(self, &hub, name, pool, from).await?))
     }
 
     /// Ends a capture. Waits until everything captured is durable and the journal is closed.
@@ -454,6 +467,10 @@ impl Source for Journaled {
 
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
         Box::pin(self.relay.tail(&self.name, from, pool))
+    }
+
+    fn unfollowed(&self) -> Vec<String> {
+        self.relay.source.unfollowed()
     }
 
     fn problem(&self) -> Option<String> {

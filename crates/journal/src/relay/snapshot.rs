@@ -27,6 +27,7 @@ use tokio::sync::oneshot;
 
 use super::appender::{Request, Step};
 use super::hub::Hub;
+use super::left_out::LeftOut;
 use crate::{Disk, Fetched, Keys, Reader, snapshots};
 
 /// LIMIT: the size of a page in bytes. A large page would delay the changes that share its fsync, so a page is just
@@ -63,6 +64,7 @@ pub(super) struct Snapshotter {
     pub(super) keys: Keys,
     pub(super) hub: Arc<Hub>,
     pub(super) requests: Sender<Request>,
+    pub(super) left_out: Arc<LeftOut>,
     pub(super) now: fn() -> Micros,
 }
 
@@ -98,7 +100,8 @@ impl Snapshotter {
         // `needs` is the expected size of the next snapshot, which begins only when there is that much room.
         let (mut failures, mut needs) = (0, 0);
         loop {
-            let due = self.due();
+            // The store shows tables whose changes the journal is about to get again.
+            let due = if self.left_out.due(&*self.source).is_empty() { self.due() } else { PAUSE.0 };
             if !due.is_zero() {
                 tokio::time::sleep(due.min(LOOK_EVERY)).await;
                 continue;

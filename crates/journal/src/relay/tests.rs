@@ -158,6 +158,7 @@ fn relay(source: &Numbers, disk: &Faulty, ack: Ack, names: &[&str]) -> Arc<Relay
 pub(super) fn settings(disk: &Faulty, ack: Ack, names: &[&str]) -> RelaySettings {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     RelaySettings {
+        isolates_tables: false,
         name: "numbers".into(),
         names: names.iter().map(|name| (*name).to_owned()).collect(),
         ack,

@@ -89,6 +89,7 @@ fn catalog(layout: Layout, pipeline: &PipelineOptions<'_>) -> Result<Catalog> {
         heartbeat_prefix: pipeline.heartbeat_prefix,
         columns,
         prepared: Mutex::default(),
+        refitted: Mutex::default(),
         progress: Mutex::default(),
     })
 }

@@ -48,6 +48,8 @@ pub(crate) struct Catalog {
     pub(crate) columns: Arc<dyn Columns>,
     /// The source's tables, as passed to `prepare`. The next commit takes them from here, and writes them to the state.
     pub(crate) prepared: Mutex<Option<Vec<Arc<Table>>>>,
+    /// The same for `refit`. These tables join the others.
+    pub(crate) refitted: Mutex<Vec<Arc<Table>>>,
     /// The capture's lag, and the time up to which the topic is complete.
     pub(crate) progress: Mutex<Option<(Duration, Micros)>>,
 }
@@ -232,7 +234,13 @@ impl Sink for KafkaSink {
         // Ignore an empty list: it may only mean that the source does not answer.
         if self.catalog.layout == Layout::Raw && !tables.is_empty() {
             self.catalog.prepared.lock().replace(tables.to_vec());
+            self.catalog.refitted.lock().clear();
         }
+        Box::pin(async { Ok(()) })
+    }
+
+    fn refit<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, ()> {
+        self.catalog.refitted.lock().extend_from_slice(tables);
         Box::pin(async { Ok(()) })
     }
 

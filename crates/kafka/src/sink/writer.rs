@@ -168,11 +168,17 @@ impl TopicLane {
         Ok(())
     }
 
-    /// Adds the tables from the last call of `prepare` to the state.
+    /// Adds the tables from the last calls of `prepare` and `refit` to the state. Stale tables stay as they are.
     fn note_tables(&mut self) -> Result<()> {
-        let Some(tables) = self.sink.catalog.prepared.lock().take() else { return Ok(()) };
+        let prepared = self.sink.catalog.prepared.lock().take();
+        if prepared.is_some() {
+            self.state.tables.retain(|name, _| self.record.checkpoint.stale_tables().any(|stale| stale == name));
+        }
+        let tables = [prepared.unwrap_or_default(), std::mem::take(&mut self.sink.catalog.refitted.lock())].concat();
+        if tables.is_empty() {
+            return Ok(());
+        }
         let recorded = self.sink.topic.cached().tables;
-        self.state.tables.clear();
         for table in tables {
             let id = self.sink.catalog.id(&table)?;
             self.state.tables.insert(table.name.clone(), id);
@@ -213,7 +219,10 @@ impl TopicLane {
                             self.write_row(Row { op: Op::Put, body: &body, ..row }, now)?;
                         } else {
                             let key = shown(&row.table.name, key);
-                            self.resync(&format!("a change of {key} is partial, and the topic lacks the rest"));
+                            self.resync(
+                                &row.table.name,
+                                &format!("a change of {key} is partial, and the topic lacks the rest"),
+                            );
                         }
                     }
                 }
@@ -241,9 +250,10 @@ impl TopicLane {
         Slice::of(&row.table.name, row.key, self.sink.topic.options.partitions).index
     }
 
-    /// Makes the stream resync after this commit. `why` says what is wrong with the topic.
-    fn resync(&mut self, why: &str) {
-        self.record.checkpoint.advance(&CheckpointEntry::Replaced.id(), &Position::End);
+    /// Has `table` resynced after this commit. `why` says what is wrong with the topic.
+    fn resync(&mut self, table: &str, why: &str) {
+        let entry = if table.is_empty() { CheckpointEntry::Replaced } else { CheckpointEntry::Stale(table) };
+        self.record.checkpoint.advance(&entry.id(), &Position::End);
         let attempt = self.sink.topic.attempt("write to");
         self.restart = Some(format!("cannot {attempt}: {why}; a resync writes the rows again"));
     }
@@ -256,7 +266,7 @@ impl TopicLane {
         if self.sink.catalog.layout == Layout::Raw && self.state.tables.get(&table.name) != Some(&id) {
             self.new_tables.push((id, Arc::clone(table)));
             if self.state.tables.insert(table.name.clone(), id).is_some() {
-                self.resync(&format!("its rows of table {} have outdated columns", table.name));
+                self.resync(&table.name, &format!("its rows of table {} have outdated columns", table.name));
             }
         }
         let encoder = self.new_encoder(table)?;
