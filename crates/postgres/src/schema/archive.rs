@@ -1,15 +1,19 @@
 //! Runs `pg_dump` and `pg_restore`.
 
+use std::convert::Infallible;
 use std::process::Stdio;
+use std::time::Duration;
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::telemetry::waits::Waiting;
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
+use tokio_postgres::Client;
 
 use super::toc::{self, Entry};
 use crate::Endpoint;
+use crate::conn::Query as _;
 use crate::name::TableName;
 
 /// LIMIT: keys and indexes that are built at once. Each takes a connection and `maintenance_work_mem`.
@@ -62,11 +66,28 @@ pub(super) async fn require_version(major: i32) -> Result<()> {
     }
 }
 
+/// Cancels the `pg_dump` named `application` if it waits for a lock while another session waits for it. Otherwise the
+/// server might end that deadlock by aborting the other transaction. [`LOCK_TIMEOUT`] covers tables, but not views.
+async fn give_way(client: &Client, application: &str) -> Infallible {
+    /// LIMIT: the pause between two checks, far below the usual `deadlock_timeout` of one second.
+    const PAUSE: Duration = Duration::from_millis(100);
+    const SQL: &str = "select pg_catalog.pg_cancel_backend(a.pid) from pg_catalog.pg_stat_activity a \
+        where a.application_name = $1 and a.wait_event_type = 'Lock' \
+            and exists (select from pg_catalog.pg_locks l where not l.granted and a.pid = any(pg_blocking_pids(l.pid)))";
+    loop {
+        tokio::time::sleep(PAUSE).await;
+        // The dump itself reports a server that does not answer.
+        drop(client.rows(SQL, &[&application]).await);
+    }
+}
+
 impl Archive {
-    /// Dumps the schema of a database without these tables, which are not locked either.
-    pub(super) async fn dump(database: &Endpoint, without: &[TableName]) -> Result<Self> {
+    /// Dumps the schema of a database without these tables, which are not locked either. `client` is a session there.
+    pub(super) async fn dump(database: &Endpoint, client: &Client, without: &[TableName]) -> Result<Self> {
         let (file, mut dump) = (NamedTempFile::new().map_err(cannot_run)?, command("pg_dump"));
         database.configure(&mut dump).await?;
+        let application = format!("driftless pg_dump {}", file.path().file_name().unwrap_or_default().display());
+        dump.env("PGAPPNAME", &application);
         dump.args([
             "--schema-only",
             "--format=custom",
@@ -77,7 +98,10 @@ impl Archive {
         ]);
         dump.args(without.iter().map(|table| format!("--exclude-table={table}")));
         let dumped = output(dump.args(["--exclude-schema=driftless", "--file"]).arg(file.path()));
-        driftless_core::telemetry::waits::waiting("pg_dump to read a schema", dumped).await?;
+        tokio::select! {
+            dumped = driftless_core::telemetry::waits::waiting("pg_dump to read a schema", dumped) => dumped?,
+            never = give_way(client, &application) => match never {},
+        };
         let mut archive = Self { file, entries: Vec::new(), others: Vec::new() };
         archive.entries = toc::parse(&output(archive.reader().arg("--file=-")).await?)?;
         Ok(archive)

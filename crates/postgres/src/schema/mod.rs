@@ -114,7 +114,7 @@ impl DumpCache {
         if let Some((_, archive)) = self.1.lock().clone().filter(|(known, _)| *known == state) {
             return Ok((archive, major));
         }
-        let mut archive = match Archive::dump(&self.0, &names).await {
+        let mut archive = match Archive::dump(&self.0, client, &names).await {
             Ok(archive) => archive,
             Err(error) => return archive::require_version(major).await.and(Err(error)),
         };
