@@ -1,9 +1,11 @@
 //! Reads a range of a store page by page, without changing anything. No checkpoint records the progress.
 
+use std::sync::Arc;
+
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 
 use crate::error::Result;
-use crate::model::{Batch, PartitionId, Position, Row, Steps};
+use crate::model::{Batch, PartitionId, Position, Row, Steps, Table};
 use crate::store::{Range, Store};
 
 /// Reads the pages of one range, one after the other.
@@ -89,6 +91,26 @@ pub async fn each_row(store: &dyn Store, mut visit: impl FnMut(Row<'_>) + Send) 
     let mut pages = stream::iter(all).flatten_unordered(AT_ONCE);
     while let Some(page) = pages.try_next().await? {
         page.rows().for_each(&mut visit);
+    }
+    Ok(())
+}
+
+/// Calls `visit` with each row that a store has in the tables with the names of `tables`.
+///
+/// # Errors
+/// When the store cannot be read.
+pub async fn each_row_of(
+    store: &dyn Store,
+    tables: &[Arc<Table>],
+    mut visit: impl FnMut(Row<'_>) + Send,
+) -> Result<()> {
+    let mut ranges = store.ranges(1).await?;
+    ranges.retain(|range| tables.iter().any(|table| table.name == range.table.name));
+    for range in ranges {
+        let mut pages = Pages::new(store, &range, PAGE_BYTES.1);
+        while let Some(page) = pages.next().await? {
+            page.rows().for_each(&mut visit);
+        }
     }
     Ok(())
 }

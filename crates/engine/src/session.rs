@@ -189,8 +189,15 @@ async fn run_phases(
     }
     waiting(PREPARE, pipeline.sink.prepare(pipeline.converter.sink_tables(&tables), first)).await?;
     if let Plan::Begin { generation, resync } = plan {
-        // The pin may have added new tables to the stream.
-        tables = snapshot_position(claimed, generation, resync, lanes).await?;
+        let before = std::mem::replace(&mut tables, snapshot_position(claimed, generation, resync, lanes).await?);
+        let has_more = tables.iter().any(|table| before.iter().all(|known| known.name != table.name));
+        if resync
+            && has_more
+            && repairs.is_empty()
+            && let Some(hold) = Box::pin(hold::judge_again(claimed, lanes)).await?
+        {
+            return Ok(hold);
+        }
         waiting(PREPARE, pipeline.sink.prepare(pipeline.converter.sink_tables(&tables), first)).await?;
         plan = if resync { Plan::Resync { generation } } else { Plan::Load { generation } };
     }
@@ -201,11 +208,23 @@ async fn run_phases(
         snapshot::run(claimed, generation).await?;
     }
     waiting(SETTLE, pipeline.sink.settle(pipeline.converter.sink_tables(&tables))).await?;
+    follow_rounds(claimed, plan, &tables, tail, repairs, made_progress).await
+}
+
+/// Follows the source until the brake trips. Opens its stream again whenever stale tables come back.
+async fn follow_rounds(
+    claimed: &mut ClaimedLanes<'_>,
+    mut plan: Plan,
+    tables: &[Arc<Table>],
+    tail: &mut Option<Box<dyn Tail>>,
+    repairs: &mut mpsc::Receiver<RepairRequest>,
+    made_progress: &mut bool,
+) -> Result<Hold> {
     let mut refitted = None;
     loop {
         *tail = None;
         let opened = tail.insert(open_tail(claimed, refitted.as_ref()).await?).as_mut();
-        match follow::run(claimed, opened, plan, &tables, refitted.as_ref(), repairs, made_progress).await? {
+        match follow::run(claimed, opened, plan, tables, refitted.as_ref(), repairs, made_progress).await? {
             Ended::Held(hold) => return Ok(hold),
             Ended::Refitted(next) => (plan, refitted) = (Plan::Follow, Some(next)),
         }

@@ -10,6 +10,7 @@ use driftless_core::model::{Batch, Checkpoint, CheckpointEntry, Hold, Op, Positi
 use driftless_core::source::{Fut, Tail};
 use tokio::sync::{mpsc, oneshot};
 
+use crate::brake::Brake;
 use crate::claimed_lanes::{ClaimedLanes, Event};
 use crate::diff::tally::Tally;
 use crate::flow::resync_handoff::Handoff;
@@ -227,7 +228,8 @@ impl<'p> SideTasks<'p> {
     /// Has the stale tables refitted. Returns some, once the lanes have received the tail up to their head.
     fn next_refitted(&mut self, claimed: &ClaimedLanes<'p>) -> Option<Refitted> {
         if self.refitting.is_none() && self.refitted.is_none() && self.building.is_none() {
-            self.refitting = Some(Box::pin(stale_tables::refit(claimed.pipeline, hold::brake_for_resync(claimed))));
+            let brake = hold::brake_for_resync(claimed).map(Brake::without_census);
+            self.refitting = Some(Box::pin(stale_tables::refit(claimed.pipeline, brake)));
         }
         self.refitted.take_if(|next| claimed.dispatcher.routed().covers(&next.head) && !claimed.dispatcher.is_open())
     }

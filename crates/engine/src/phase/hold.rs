@@ -170,7 +170,7 @@ pub(crate) fn on_harm(
 /// Reads the source, and returns a hold if a resync would destroy the replica. That is known before the first write, so
 /// the held replica is still a state that the source had.
 pub(crate) fn judge_resync<'p>(claimed: &ClaimedLanes<'p>) -> Fut<'p, Option<Hold>> {
-    let (pipeline, brake) = (claimed.pipeline, brake_for_resync(claimed));
+    let (pipeline, brake) = (claimed.pipeline, brake_for_resync(claimed).cloned());
     let gap_in = Some(plan::generation(std::slice::from_ref(claimed.dispatcher.routed())));
     Box::pin(async move {
         let Some(brake) = brake else { return Ok(None) };
@@ -180,10 +180,18 @@ pub(crate) fn judge_resync<'p>(claimed: &ClaimedLanes<'p>) -> Fut<'p, Option<Hol
     })
 }
 
-/// Returns a copy of the brake, if it must judge a resync.
-pub(crate) fn brake_for_resync(claimed: &ClaimedLanes<'_>) -> Option<Brake> {
+/// Judges a resync again, after its snapshot position has added tables to the stream. Neither store showed them before,
+/// and the replica may have rows of an earlier table of the same name.
+pub(crate) async fn judge_again(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) -> Result<Option<Hold>> {
+    claimed.dispatcher.brake = None;
+    take_census(claimed, lanes).await?;
+    judge_resync(claimed).await
+}
+
+/// Returns the brake, if it must judge a resync.
+pub(crate) fn brake_for_resync<'c>(claimed: &'c ClaimedLanes<'_>) -> Option<&'c Brake> {
     let removes = !claimed.foreign || claimed.pipeline.settings.permissions.prune;
-    claimed.dispatcher.brake.clone().filter(|brake| brake.is_armed && removes)
+    claimed.dispatcher.brake.as_ref().filter(|brake| brake.is_armed && removes)
 }
 
 fn hold_now(pipeline: &Pipeline, damage: Damage) -> Hold {

@@ -18,9 +18,8 @@ use std::slice;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, Checkpoint, CheckpointEntry, Damage, Edit, PartitionId, Position, Row, Table};
-use driftless_core::pages::Pages;
-use driftless_core::store::Store;
+use driftless_core::model::{Batch, Checkpoint, CheckpointEntry, Damage, Edit, PartitionId, Position, Table};
+use driftless_core::pages::each_row_of;
 use driftless_core::transform::Transform;
 
 use crate::brake::Brake;
@@ -218,20 +217,6 @@ async fn judge(pipeline: &Pipeline, tables: &[Arc<Table>], brake: &Brake) -> Res
     let mut removed = brake.clone();
     each_row_of(&*pipeline.source_store, tables, |row| removed.strike(row)).await?;
     Ok(brake.judge_resync(&removed))
-}
-
-async fn each_row_of(store: &dyn Store, tables: &[Arc<Table>], mut visit: impl FnMut(Row<'_>) + Send) -> Result<()> {
-    /// LIMIT: bytes of a page.
-    const PAGE_BYTES: usize = 2 << 20;
-    for range in store.ranges(1).await? {
-        let mut pages = Pages::new(store, &range, PAGE_BYTES);
-        while tables.iter().any(|table| table.name == range.table.name)
-            && let Some(page) = pages.next().await?
-        {
-            page.rows().for_each(&mut visit);
-        }
-    }
-    Ok(())
 }
 
 async fn try_refit(
