@@ -92,7 +92,7 @@ pub(super) async fn go_live(route: &Route, is_source_used: bool) -> Vec<String> 
     let aligned = if is_source_used && sink.follows_schema() {
         Box::pin(align(route, None, Alignment::Live)).await
     } else {
-        let advice = "check that the replica has the application's privileges, foreign keys and triggers";
+        let advice = "check that the replica has the last migration, and the application's privileges, foreign keys and triggers";
         Ok(vec![Finding::warning("the schemas were not compared", advice)])
     };
     let all = [aligned, sink.refresh_views().await].into_iter();
