@@ -76,7 +76,7 @@ pub(super) async fn restore(archive: Archive, options: &Restore, printer: Printe
             if let Some(hold) = &hold {
                 let text = format!(
                     "STOPPING EARLY, before changes that nobody has accepted: {}. Later changes are left out, locks too; \
-                     `driftless history --since {}` lists them, and `--at end` restores them",
+                     `history --since {}` with the same `--from` and `--identity` lists them, and `--at end` restores them",
                     hold.damage,
                     hold.before.or(download.last.complete).unwrap_or(hold.since)
                 );
@@ -220,9 +220,19 @@ fn restored(done: &Restored, seconds: f64) -> String {
     let (items, changes, ended) =
         (number(*items), number(*changes), snapshot_ended.map_or("an unknown time".into(), |at| at.to_string()));
     let place = if place.is_empty() { String::new() } else { format!(" ({place})") };
+    let warning = |tables: &[String], what| match tables {
+        [] => String::new(),
+        _ => format!("warning: {what}: {}\n", tables.join(", ")),
+    };
+    let left_out = warning(&done.left_out, "these tables are missing, because the source did not stream them");
+    let dropped = warning(&done.dropped, "the source had dropped these tables; an earlier `--at` has them");
+    let altered = warning(
+        &done.altered,
+        "a migration changed these tables before the next snapshot, at an unknown time, so they may not be exact",
+    );
     format!(
         "{name}: restored the state at {at}{place} from snapshot {snapshot} (completed at {ended}): {items} items \
-         and {changes} changes, in {seconds:.1} s\n"
+         and {changes} changes, in {seconds:.1} s\n{left_out}{dropped}{altered}"
     )
 }
 

@@ -156,4 +156,10 @@ pub(crate) struct Restored {
     /// Whether the journal has changes after `at`. If false, the journal may have stopped recording before `at`. The
     /// restored state may then lack the last changes before `at`.
     pub later: bool,
+    /// The tables that are missing, because the source did not stream them.
+    pub left_out: Vec<String>,
+    /// The tables that are missing, because the source has dropped them since the snapshot before.
+    pub dropped: Vec<String>,
+    /// The tables that a migration changed or dropped before the next snapshot. They may not be as they were at `at`.
+    pub altered: Vec<String>,
 }

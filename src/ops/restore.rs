@@ -10,7 +10,7 @@ use driftless_core::model::{HistoryRange, commit_time};
 use driftless_core::store::Store as _;
 use driftless_engine::status::StatusHandle;
 use driftless_journal::past::{Pages, Past, RecoveryPoint, Speed, Survey, base, survey};
-use driftless_journal::{Disk, Keys, Reader, Snapshot, snapshots};
+use driftless_journal::{Coverage, Disk, Keys, Reader, Snapshot, TableDifferences, snapshots};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline};
@@ -55,6 +55,8 @@ pub(crate) async fn restore(
         );
     }
     let Opened { found, snapshot, pages, past, route, needs } = open(&work, &covers).await?;
+    let (own, next) = work.reading(move |disk, keys| table_differences(disk, keys, &snapshot)).await?;
+    let next = log.download.as_ref().map_or(next, |download| download.next_tables.clone());
     work.admit(&route, &covers, begins).await?;
     if work.may_hold_data {
         tracing::warn!("the restore keeps items that only the destination has");
@@ -71,7 +73,22 @@ pub(crate) async fn restore(
         // The positions of a download mean nothing outside it.
         place: if log.download.is_none() { positions(&covers.end) } else { String::new() },
         later: covers.later,
+        left_out: own.left_out,
+        dropped: own.dropped,
+        altered: [next.altered, next.dropped].concat(),
     }))
+}
+
+/// Returns how the tables of `snapshot` differ from those before, and the same for the next snapshot, if there is one.
+fn table_differences(
+    disk: &Arc<dyn Disk>,
+    keys: &Keys,
+    snapshot: &Snapshot,
+) -> Result<(TableDifferences, TableDifferences)> {
+    let next = snapshots(disk, keys)?.into_iter().find(|next| next.id > snapshot.id);
+    // Damage after the restored moment is no reason to fail.
+    let next = next.and_then(|next| Coverage::read(disk, keys, &next).ok()).unwrap_or_default();
+    Ok((Coverage::read(disk, keys, snapshot)?.differences, next.differences))
 }
 
 /// A restore that is ready to run.
@@ -111,7 +128,7 @@ pub(super) async fn find(work: &PastRun<'_>, at: &Bound, request: String) -> Res
     let found = work.reading(move |disk, keys| {
         let through = Reader::settled(&**disk);
         let end = seek(&at, disk, keys, through)?;
-        let base = end.as_ref().map(|end| base(disk, keys, end)).transpose()?.flatten();
+        let base = end.as_ref().map(|end| base(disk, keys, &at.resolve(disk, keys)?, end)).transpose()?.flatten();
         match (base, end) {
             (Some(base), Some(end)) => Ok((base, end)),
             _ => Err(unrestorable(disk, keys, &at)?),

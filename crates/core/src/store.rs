@@ -27,6 +27,8 @@ pub struct Stamp {
     /// A function that compares an older and a newer fingerprint of one table. It returns whether the stream has
     /// delivered every row change between the two.
     pub is_continuous: fn(&str, &str) -> bool,
+    /// A digest of all that is needed to create the table again. `None` if the store does not know all of it.
+    pub definition: Option<String>,
 }
 
 /// Returns the name of a range of keys: `<from>..<to>` in hexadecimal. The range includes the key `from` and excludes

@@ -53,6 +53,7 @@ pub(crate) mod kind {
     pub(in super::super) const ENDED: u8 = 6;
     pub(in super::super) const RELEASED: u8 = 7;
     pub(in super::super) const CONTINUED: u8 = 8;
+    pub(in super::super) const COVERS: u8 = 9;
 }
 
 /// The fields at the beginning of a run, which holds consecutive changes of one partition.
@@ -147,6 +148,15 @@ pub(crate) fn take<'a, T: BorrowDecode<'a, ()>>(bytes: &mut &'a [u8]) -> Result<
         .map_err(|_| Error::corrupt("a record is incomplete or invalid"))?;
     *bytes = bytes.get(used..).ok_or_else(|| Error::corrupt("a record is incomplete"))?;
     Ok(value)
+}
+
+pub(crate) fn put_texts(out: &mut Vec<u8>, texts: &[String]) {
+    put(out, texts.len() as u32);
+    texts.iter().for_each(|text| put(out, text.as_str()));
+}
+
+pub(crate) fn take_texts(bytes: &mut &[u8]) -> Result<Vec<String>> {
+    (0..take::<u32>(bytes)?).map(|_| take::<&str>(bytes).map(str::to_owned)).collect()
 }
 
 pub(crate) fn put_checkpoint(out: &mut Vec<u8>, positions: &Checkpoint) {

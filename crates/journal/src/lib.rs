@@ -25,6 +25,7 @@ mod back;
 pub mod backup;
 pub mod check;
 mod codec;
+mod coverage;
 mod crypt;
 mod cursors;
 #[cfg(test)]
@@ -64,6 +65,7 @@ mod tests;
 mod writer;
 
 pub use codec::Snapshot;
+pub use coverage::{Coverage, TableDifferences};
 pub use crypt::{KEY, Key, Keys};
 pub use cursors::Cursor;
 pub use files::{Disk, DiskFile, Folder};

@@ -9,9 +9,10 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Checkpoint, Micros, Op, PartitionId, Position, Steps, Table};
 
 use crate::codec::{
-    Definition, RunHead, Snapshot, StoredPosition, StoredResumePoint, StoredRow, kind, put, put_checkpoint, take,
-    take_checkpoint,
+    Definition, RunHead, Snapshot, StoredPosition, StoredResumePoint, StoredRow, kind, put, put_checkpoint, put_texts,
+    take, take_checkpoint, take_texts,
 };
+use crate::coverage::Coverage;
 use crate::pieces::Piece;
 
 /// LIMIT: how many tables a segment can define. The same limit applies to the tables of a batch.
@@ -50,6 +51,8 @@ pub enum Note {
         /// The source's newest position when the snapshot began. The pages may or may not include later changes.
         head: Checkpoint,
     },
+    /// The tables of the snapshot that has just begun.
+    Covers(Coverage),
     /// A snapshot ends.
     Ended {
         /// The number of the snapshot.
@@ -104,7 +107,7 @@ impl JournalState {
                     (open.ended, open.ended_at) = (sequence, *at);
                 }
             }
-            Note::Continued { .. } | Note::Released(_) => {}
+            Note::Continued { .. } | Note::Covers(_) | Note::Released(_) => {}
         }
     }
 
@@ -285,10 +288,11 @@ pub(crate) fn encode_note(out: &mut Vec<u8>, note: &Note) {
             put_checkpoint(out, lost);
         }
         Note::Continued { at, without } => {
-            put(out, (kind::CONTINUED, without.len() as u32));
-            without.iter().for_each(|table| put(out, table.as_str()));
+            put(out, kind::CONTINUED);
+            put_texts(out, without);
             put_checkpoint(out, at);
         }
+        Note::Covers(coverage) => coverage.encode(out),
         Note::Forgot(positions) => {
             put(out, kind::FORGOT);
             put_checkpoint(out, positions);
@@ -345,11 +349,8 @@ pub(crate) fn decode(records: &[u8], used: &mut usize, tables: &mut Tables) -> R
             let (at, why): (Micros, &str) = take(rest)?;
             Record::Note(Note::Gap { at, why: why.to_owned(), lost: take_checkpoint(rest)? })
         }
-        kind::CONTINUED => {
-            let without =
-                (0..take::<u32>(rest)?).map(|_| take::<&str>(rest).map(str::to_owned)).collect::<Result<_>>()?;
-            Record::Note(Note::Continued { without, at: take_checkpoint(rest)? })
-        }
+        kind::CONTINUED => Record::Note(Note::Continued { without: take_texts(rest)?, at: take_checkpoint(rest)? }),
+        kind::COVERS => Record::Note(Note::Covers(Coverage::decode(rest)?)),
         kind::FORGOT => Record::Note(Note::Forgot(take_checkpoint(rest)?)),
         kind::BEGAN => {
             let (snapshot, at) = take(rest)?;

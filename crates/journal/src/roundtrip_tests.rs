@@ -162,6 +162,7 @@ fn notes_are_read_where_they_were_written() {
     writer.forget(std::slice::from_ref(&ended), 2).unwrap();
     assert_eq!(writer.begin_snapshot(&head, 3).unwrap(), 1);
     assert_eq!(writer.begin_snapshot(&head, 4).unwrap(), 2);
+    writer.front().note(&Note::Covers(crate::coverage::tests::example()), 4).unwrap();
     assert!(writer.append_page(1, &pages()[0], 4).is_err(), "a newer snapshot replaced this one");
     writer.append_page(2, &pages()[0], 4).unwrap();
     writer.end_snapshot(2, &Checkpoint::default(), false, 5).unwrap();
@@ -185,6 +186,7 @@ fn notes_are_read_where_they_were_written() {
         Note::Forgot(only(&ended)),
         Note::Began { snapshot: 1, at: 3, head: head.clone() },
         Note::Began { snapshot: 2, at: 4, head: head.clone() },
+        Note::Covers(crate::coverage::tests::example()),
         Note::Ended { snapshot: 2, at: 5, whole: false, head: Checkpoint::default() },
         Note::Gap { at: 6, why: "the slot was dropped".into(), lost: only(&partition()) },
     ];

@@ -240,7 +240,7 @@ fn state_at_segment(disk: &Arc<dyn Disk>, keys: &Keys, first: u64) -> Result<Opt
 
 /// Returns the positions at which the segment `first` continues the one before its gap; none if it does not. The reader
 /// that follows reports damage.
-fn continued_at(disk: &Arc<dyn Disk>, keys: &Keys, first: u64) -> Checkpoint {
+pub(crate) fn continued_at(disk: &Arc<dyn Disk>, keys: &Keys, first: u64) -> Checkpoint {
     match Reader::at_segment(Arc::clone(disk), keys.clone(), first).next(&mut Batch::unpooled(), 1, u64::MAX) {
         Ok(Fetched::Note(Note::Continued { at, .. })) => at,
         _ => Checkpoint::default(),
@@ -313,16 +313,17 @@ pub fn aliases(disk: &Arc<dyn Disk>, keys: &Keys, from: &Checkpoint, through: u6
     Ok(found)
 }
 
-/// Returns whether the journal has no gap after the frame `from`. If so, a restore can replay all later changes.
+/// Returns whether the journal has no gap between the frames `from` and `through`, so that a restore can replay the
+/// changes between them.
 ///
 /// # Errors
 /// Corrupt, when the beginning of a segment is damaged; Config, when the folder cannot be read.
-pub fn unbroken(disk: &Arc<dyn Disk>, keys: &Keys, from: u64) -> Result<bool> {
+pub fn unbroken(disk: &Arc<dyn Disk>, keys: &Keys, from: u64, through: u64) -> Result<bool> {
     let all = segments(&**disk)?;
     let begin = all.partition_point(|first| *first <= from).saturating_sub(1);
     let mut before = Checkpoint::default();
     // A gap ends its segment, and the next segment begins without the lost partitions.
-    for first in &all[begin..] {
+    for first in all[begin..].iter().take_while(|first| **first <= through) {
         let Some(state) = state_at_segment(disk, keys, *first)? else { continue };
         // An ended partition may be missing because the journal has forgotten it. That is no gap.
         let is_lost = |(partition, at): (_, &Position)| *at != Position::End && !state.reached.names(partition);

@@ -94,8 +94,12 @@ impl Store for KafkaStore {
 
     /// Gives each raw table a stamp, so that the engine notices when the topic has a new table.
     fn stamp(&self, table: &Table) -> Option<Stamp> {
-        let stamp =
-            || Stamp { id: format!("kafka/{}", table.name), fingerprint: String::new(), is_continuous: |_, _| true };
+        let stamp = || Stamp {
+            id: format!("kafka/{}", table.name),
+            fingerprint: String::new(),
+            is_continuous: |_, _| true,
+            definition: None,
+        };
         (self.topic.options.layout == Layout::Raw).then(stamp)
     }
 

@@ -72,6 +72,15 @@ pub(crate) fn of(shape: &Shape) -> String {
     parts.map(|(letter, value)| format!("{letter}:{value}")).collect::<Vec<_>>().join(";")
 }
 
+/// Returns a digest of what creates the table again; `None` if it has no script. Rewrites do not change it.
+pub(crate) fn definition(shape: &Shape) -> Option<String> {
+    if shape.script.table.is_empty() {
+        return None;
+    }
+    let Shape { script, constraints, indexes, identity, identity_index, .. } = shape;
+    serde_json::to_string(&(script, constraints, indexes, identity, identity_index)).ok().map(|text| hash(&text))
+}
+
 fn hash(name: &str) -> String {
     hex::encode(&Sha256::digest(name)[..8])
 }

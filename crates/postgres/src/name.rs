@@ -67,6 +67,11 @@ pub(crate) fn literal(text: &str) -> String {
     postgres_protocol::escape::escape_literal(text).trim_start().to_owned()
 }
 
+/// Returns SQL that runs a `statement` of PL/pgSQL, unless `condition` holds.
+pub(crate) fn unless(condition: &str, statement: &str) -> String {
+    format!("do {}", literal(&format!("begin if not ({condition}) then {statement}; end if; end")))
+}
+
 /// Returns a `collate` clause with a leading space, or nothing if there is no collation.
 pub(crate) fn collate(collation: Option<&str>) -> String {
     collation.map(|name| format!(" collate {name}")).unwrap_or_default()

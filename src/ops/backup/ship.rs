@@ -108,6 +108,8 @@ impl Shipping {
     /// Ships once, and publishes the result. Returns false while there is no snapshot to begin with.
     async fn round(&mut self, complete: Option<Timestamp>) -> bool {
         let ((files, unread), status) = (files::read(&self.backup.files).await, &self.status);
+        // A pipeline that is held before a gap opens no stream, and the backup must learn of the hold.
+        let unopened = (status.get().phase == Phase::Held).then(|| self.relay.open_folder().err()).flatten();
         let resumed = resumed(&self.local);
         let (judged, mut held) = (self.judge(resumed).await, None);
         let decide = |brake: &mut BrakeState| match &judged {
@@ -127,7 +129,8 @@ impl Shipping {
             _ => note_brake(&status.get(), brake),
         };
         let shipped = self.shipper.ship(complete, &files, decide).await;
-        let errors = [shipped.as_ref().err(), judged.as_ref().err(), unread.first()].into_iter().flatten();
+        let errors =
+            [unopened.as_ref(), shipped.as_ref().err(), judged.as_ref().err(), unread.first()].into_iter().flatten();
         let empty = self.shipper.is_empty().then(|| "its last snapshot is empty; check `src`".to_owned());
         let error =
             errors.map(ToString::to_string).chain(held).chain(empty).reduce(|all, next| format!("{all}; {next}"));

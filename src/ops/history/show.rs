@@ -112,7 +112,8 @@ impl<'l> Moment<'l> {
         if !point.has_more {
             tracing::info!(journal = log.name, "{reach}");
         }
-        let base = base(disk, keys, &point)?.map(|base| base.snapshot).filter(|base| base.ended <= through);
+        let bound = at.map_or(Ok(Resolved::End), |at| at.resolve(disk, keys))?;
+        let base = base(disk, keys, &bound, &point)?.map(|base| base.snapshot).filter(|base| base.ended <= through);
         Ok(Self { log, point, base, through })
     }
 

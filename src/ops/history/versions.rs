@@ -204,7 +204,7 @@ impl<'i> Versions<'i> {
                     self.budget.set(&mut slot.current, version);
                 }
             }
-            Note::Continued { .. } | Note::Ended { .. } | Note::Forgot(_) | Note::Released(_) => {}
+            Note::Continued { .. } | Note::Covers(_) | Note::Ended { .. } | Note::Forgot(_) | Note::Released(_) => {}
         }
         Ok(())
     }

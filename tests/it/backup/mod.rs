@@ -198,6 +198,24 @@ fn a_restore_stops_before_a_disaster_that_nobody_has_accepted() {
 
 #[test]
 #[ignore = "make test-long"]
+fn a_process_that_starts_held_before_a_gap_ships_its_journal() {
+    let case = Case::new("held_gap", "sqlite", None, REPLICA);
+    let (running, site, Side::Sqlite(db)) = (case.start(), &case.site, &case.source) else { unreachable!() };
+    site.until("the pipeline is consistent", PATIENCE, |status| status["consistent"] == true);
+    running.kill();
+    (0..12).for_each(|n| case.source.unset(&user(n)));
+    db.run("delete from events where id < (select max(id) from events)");
+    let running = site.start("run", &[]);
+    held(site);
+    running.kill();
+    let starts = || site.log().matches("the backup follows the journal").count();
+    let (before, _running) = (starts(), site.start("run", &[]));
+    site.wait("the backup continues", PATIENCE, || starts() > before);
+    assert!(!site.done("backup ls", &[])["hold"].is_null());
+}
+
+#[test]
+#[ignore = "make test-long"]
 fn without_a_replica_a_disaster_in_a_gap_is_not_restored_either() {
     let case = Case::new("hidden", "sqlite", None, "");
     let (Side::Sqlite(db), good) = (&case.source, case.source.dump(now_us())) else { unreachable!() };
@@ -337,6 +355,7 @@ fn raw_tables_come_back_with_their_definitions() {
          alter table t alter large set storage external; insert into t (n, large) values (1, repeat('x', 9000)), (2, null)",
     );
     let site = Site::new("raw-backup", "");
+    site.timing("tables=300ms");
     let src = format!("{{ type: postgresql, conn_string: {:?}, layout: raw, tables: ['public.*'] }}", source.url());
     let uri = format!("file://{}/bucket", site.folder().display());
     site.configure(&format!(
@@ -345,12 +364,16 @@ fn raw_tables_come_back_with_their_definitions() {
     ));
     let running = site.start("run", &[]);
     until_shipped(&site);
+    source.run("create table keyless (n int)");
+    site.wait("a snapshot follows", PATIENCE, || site.log().matches("has a new snapshot").count() > 1);
+    until_shipped(&site);
     source.run("update t set n = 7, id = 9 where id = 1; delete from t where id = 2");
     until_shipped(&site);
     assert!(running.stop(PATIENCE).success());
     site.done("forget", &[]);
     assert_eq!(source.run("select count(*) from pg_replication_slots where database = current_database()"), "0");
-    assert_says(&site.run_alone("restore", &["--from", &uri, "-i", "identity", "--to", &sink.url()]), 0, &[]);
+    let restored = site.run_alone("restore", &["--from", &uri, "-i", "identity", "--to", &sink.url()]);
+    assert_says(&restored, 0, &["the source did not stream them: public.keyless"]);
     let rows = "select md5(t::text), (select count(*) from none) from t";
     assert_eq!(source.run(rows), sink.run(rows));
 }

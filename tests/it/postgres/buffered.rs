@@ -1,10 +1,14 @@
 //! A table fails alone also if a journal, a brake or a topic stands between the databases.
 
+use std::io::Write as _;
+use std::process::Stdio;
+
 use driftless_testkit::kafka::{self, until_applied};
 use driftless_testkit::pg;
 use driftless_testkit::program::Site;
 use driftless_testkit::teleport::{PgDb, now_us};
 use driftless_testkit::until::PATIENCE;
+use serde_json::{Value, json};
 
 use super::alone::{BRAKE, JOURNAL, ROWS, TABLES, others_continue, route_with, until_stopped};
 use super::tables::until_alike;
@@ -58,6 +62,163 @@ fn a_migration_within_a_large_transaction_loses_no_row() {
     site.until_caught_up(PATIENCE);
 }
 
+/// Restores the state `at` a time into a new database. Returns that, and the command's summary.
+fn restore((source, _, site): &(PgDb, PgDb, Site), name: &str, at: &str) -> (PgDb, Value) {
+    let (restored, yaml) = (PgDb::empty(pg::secondary(), "restored"), std::fs::read(site.config()).unwrap());
+    site.configure(&format!("name: {name}\nsrc: {}\ndst: {}\n{JOURNAL}", side(source, ALL), side(&restored, "")));
+    let summary = site.done("restore", &["--at", at]);
+    std::fs::write(site.config(), yaml).unwrap();
+    (restored, summary)
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_restore_has_the_migrations_that_no_row_shows_or_names_their_tables() {
+    let route @ (source, _, site) = &route_with("journal_migrated", JOURNAL);
+    source.run(&format!("{TABLES}; create type mood as enum ('sad'); alter table beside add m mood"));
+    site.timing("tables=300ms");
+    let snapshots = || site.log().matches("has a new snapshot").count();
+    let until_snapshot = |before| site.wait("a snapshot follows", PATIENCE, || snapshots() > before);
+    let restore_now = || {
+        let at = rfc3339(now_us());
+        others_continue(route);
+        site.until_caught_up(PATIENCE);
+        restore(route, "journal_migrated", &at)
+    };
+    let program = site.start("run", &[]);
+    until_snapshot(0);
+    others_continue(route);
+    source.run("alter table t add extra int default 7; create index on beside (v); alter type mood add value 'glad'");
+    until_snapshot(1);
+    source.run("insert into beside (m) values ('glad')");
+    let (restored, summary) = restore_now();
+    for sql in [ROWS, "select m from beside where m is not null", "select 'beside_v_idx'::regclass"] {
+        assert_eq!(restored.run(sql), source.run(sql));
+    }
+    assert_eq!((&summary["altered"], &summary["left_out"], snapshots()), (&json!([]), &json!([]), 2));
+
+    // Nobody sees when this rewrite happens.
+    program.kill();
+    source.run("insert into beside default values; alter table t alter v type text using v || '!'");
+    let unseen = rfc3339(now_us());
+    let _program = site.start("run", &[]);
+    until_snapshot(2);
+    assert_eq!(restore_now().0.run(ROWS), source.run(ROWS));
+    assert_eq!(restore(route, "journal_migrated", &unseen).1["altered"], json!(["public.t"]));
+
+    let before = snapshots();
+    source.run("alter table t drop constraint t_pkey");
+    until_snapshot(before);
+    let at = rfc3339(now_us());
+    others_continue(route);
+    assert_eq!(restore(route, "journal_migrated", &at).1["left_out"], json!(["public.t"]));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn the_moment_before_a_migration_is_restored_although_nothing_was_written_since() {
+    let route @ (source, _, site) = &route_with("journal_quiet", JOURNAL);
+    source.run(TABLES);
+    site.timing("tables=300ms,slot=300ms");
+    let snapshots = || site.log().matches("has a new snapshot").count();
+    let _program = site.start("run", &[]);
+    site.wait("the first snapshot", PATIENCE, || snapshots() > 0);
+    // The first leaves no gap in the journal, and the second does.
+    for migration in ["add extra int default 7", "alter v type text using 'damaged'"] {
+        others_continue(route);
+        let (rows, before, at) = (source.run(ROWS), snapshots(), rfc3339(now_us()));
+        source.run(&format!("alter table t {migration}"));
+        until_alike(route, ROWS);
+        site.wait("a snapshot follows", PATIENCE, || snapshots() > before);
+        let (restored, summary) = restore(route, "journal_quiet", &at);
+        assert_eq!((restored.run(ROWS), &summary["altered"]), (rows, &json!(["public.t"])), "{migration}");
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_restore_names_a_table_that_was_dropped_while_nobody_watched() {
+    let route @ (source, _, site) = &route_with("journal_dropped", JOURNAL);
+    source.run(TABLES);
+    site.timing("tables=300ms");
+    let snapshots = || site.log().matches("has a new snapshot").count();
+    let program = site.start("run", &[]);
+    site.wait("the first snapshot", PATIENCE, || snapshots() > 0);
+    others_continue(route);
+    program.kill();
+    source.run("delete from t where id = 1");
+    let at = rfc3339(now_us());
+    source.run("insert into beside default values; drop table t");
+    let _program = site.start("run", &[]);
+    site.wait("a snapshot follows", PATIENCE, || snapshots() > 1);
+    assert_eq!(restore(route, "journal_dropped", &at).1["altered"], json!(["public.t"]));
+    assert_eq!(restore(route, "journal_dropped", "end").1["dropped"], json!(["public.t"]));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_dump_of_the_schema_aborts_no_transaction_of_the_application() {
+    let (source, _, site) = &route_with("dump_deadlock", "");
+    source.run(&format!("{TABLES}; create materialized view total as select count(*) from beside"));
+    site.timing("tables=300ms");
+    let _program = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    let mut application = source.psql().args(["-v", "ON_ERROR_STOP=1"]).stdin(Stdio::piped()).spawn().unwrap();
+    writeln!(application.stdin.as_ref().unwrap(), "begin; refresh materialized view total;").unwrap();
+    let has_lock = |kind| {
+        let own = "database = (select oid from pg_database where datname = current_database())";
+        source.run(&format!("select count(*) from pg_locks where {own} and relation = 'total'::regclass and {kind}"))
+            != "0"
+    };
+    site.wait("the view is locked", PATIENCE, || has_lock("mode = 'AccessExclusiveLock'"));
+    source.run("create function one() returns int language sql as 'select 1'");
+    // The server checks each wait for a deadlock only once, so the next one to wait would be aborted.
+    site.wait("the dump waits for it", PATIENCE, || has_lock("waitstart < now() - interval '1.5 s'"));
+    writeln!(application.stdin.as_ref().unwrap(), "truncate t; commit;").unwrap();
+    assert!(application.wait().unwrap().success());
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn the_brake_judges_a_table_that_was_created_again_during_a_gap() {
+    let (source, sink, site) = &route_with("brake_gap", BRAKE);
+    source.run(TABLES);
+    let program = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    assert!(program.stop(PATIENCE).success());
+    let slot = "from pg_replication_slots where database = current_database()";
+    site.wait("the slot is free", PATIENCE, || source.run(&format!("select active {slot}")) == "f");
+    source.run(&format!("select pg_drop_replication_slot(slot_name) {slot}"));
+    source.run("drop table t; create table t (id int primary key, v text not null, n int)");
+    let _program = site.start("run", &[]);
+    site.until("the brake holds", PATIENCE, |status| status["state"] == "held");
+    assert_eq!(sink.run("select count(*) from t"), "50");
+    site.done("resume", &[]);
+    site.wait("the table is empty", PATIENCE, || sink.run("select count(*) from t") == "0");
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_table_that_only_the_process_knows_as_stale_is_not_promoted() {
+    let route @ (source, _, site) = &route_with("stale_unrecorded", "");
+    source.run(TABLES);
+    let _program = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    source.run("delete from t where id = 1");
+    until_alike(route, ROWS);
+    // The open stream sees the migration, and no other can be opened.
+    let mut application = source.psql().env("PGAPPNAME", "shop").stdin(Stdio::piped()).spawn().unwrap();
+    let sessions =
+        "select count(*) from pg_stat_activity where datname = current_database() and application_name = 'shop'";
+    site.wait("the application is connected", PATIENCE, || source.run(sessions) == "1");
+    source.server.psql("postgres", &format!("alter database {} allow_connections false", source.name));
+    writeln!(application.stdin.as_ref().unwrap(), "alter table t rename v to w; delete from t where id = 2;").unwrap();
+    application.wait().unwrap();
+    site.until("the table is stale", PATIENCE, |status| status["reason"].to_string().contains("public.t"));
+    let refused = site.run("promote", &["--source-lost"]);
+    assert!(refused.code != Some(0) && refused.stderr.contains("the others have: public.t"), "{}", refused.stderr);
+}
+
 #[test]
 #[ignore = "make test-long"]
 fn the_history_after_a_migration_can_be_restored_with_what_its_tables_need() {
@@ -81,13 +242,7 @@ fn the_history_after_a_migration_can_be_restored_with_what_its_tables_need() {
     let at = rfc3339(now_us());
     others_continue(route);
     assert!(program.stop(PATIENCE).success());
-    let restored = PgDb::empty(pg::secondary(), "journal_restored_to");
-    site.configure(&format!(
-        "name: journal_restored\nsrc: {}\ndst: {}\n{JOURNAL}",
-        side(source, ALL),
-        side(&restored, "")
-    ));
-    site.done("restore", &["--at", &at]);
+    let (restored, _) = restore(route, "journal_restored", &at);
     for sql in [rows, ROWS, "insert into a default values returning n"] {
         assert_eq!(restored.run(sql), source.run(sql));
     }

@@ -160,7 +160,12 @@ mod tests {
     use super::*;
 
     fn stamp(id: &str, fingerprint: &str) -> Stamp {
-        Stamp { id: id.into(), fingerprint: fingerprint.into(), is_continuous: |before, now| now.starts_with(before) }
+        Stamp {
+            id: id.into(),
+            fingerprint: fingerprint.into(),
+            is_continuous: |before, now| now.starts_with(before),
+            definition: None,
+        }
     }
 
     fn tables(ids: &[&str]) -> StreamedTables {

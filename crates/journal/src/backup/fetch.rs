@@ -17,7 +17,7 @@ use super::plan::{Catalog, Plan, Window};
 use super::repository::{Header, Logged, OBJECTS, Parts, Repository, before};
 use super::seal::Keyring;
 use crate::relay::blocking;
-use crate::{Disk, Folder, KEY, Key, Keys, Options, Pack, Writer};
+use crate::{Coverage, Disk, Folder, KEY, Key, Keys, Note, Options, Pack, TableDifferences, Writer};
 
 /// LIMIT: how far beyond the window a reader looks for the entries of a slower writer.
 const MARGIN: SignedDuration = SignedDuration::from_mins(5);
@@ -34,6 +34,8 @@ pub struct Download {
     pub last: Entry,
     /// When another series continues the window after `last`.
     pub continues: Option<Timestamp>,
+    /// How the next snapshot's tables differ, if that one follows the window within minutes.
+    pub next_tables: TableDifferences,
     /// The files as they were at the end of the window.
     pub files: BTreeMap<PathBuf, SavedFile>,
 }
@@ -174,6 +176,9 @@ impl<'r> Search<'r> {
         let mut now = snapshot.time.as_microsecond();
         let consistent = entries.iter().find(|entry| entry.snapshot.as_ref() == Some(snapshot)).unwrap_or(last).number;
         let (mut download, writer) = begin(last, consistent, now)?;
+        writer
+            .front()
+            .note(&Note::Covers(Coverage { differences: snapshot.tables.clone(), ..Coverage::default() }), now)?;
         let mut parts = stream::iter(0..snapshot.parts).map(|index| self.pages(snapshot, index)).buffered(OBJECTS);
         while let Some(part) = parts.try_next().await? {
             let Some(pages) = part else { return Ok(None) };
@@ -199,6 +204,8 @@ impl<'r> Search<'r> {
         blocking("download the backup", move || writer.close()).await?;
         let later = self.catalog.within(Window { since: self.window.until, until: None }).map(|(_, later)| later.time);
         download.continues = later.filter(|time| Some(*time) > last.complete).min();
+        let later = self.catalog.within(Window::default()).map(|(_, one)| one).filter(|one| one.time > snapshot.time);
+        download.next_tables = later.min_by_key(|one| one.time).map(|one| one.tables.clone()).unwrap_or_default();
         Ok(Some(download))
     }
 }
@@ -252,8 +259,19 @@ fn begin(last: &Entry, id: u64, now: Micros) -> Result<(Download, Writer)> {
     first.begin(&partition, position.clone(), Steps::Ordinal);
     first.resume_at(position);
     writer.append(&first, now)?;
-    writer.front().note(&crate::Note::Began { snapshot: id, at: now, head: Checkpoint::default() }, now)?;
-    Ok((Download { folder, disk, keys, last: last.clone(), continues: None, files: BTreeMap::new() }, writer))
+    writer.front().note(&Note::Began { snapshot: id, at: now, head: Checkpoint::default() }, now)?;
+    Ok((
+        Download {
+            folder,
+            disk,
+            keys,
+            last: last.clone(),
+            continues: None,
+            next_tables: TableDifferences::default(),
+            files: BTreeMap::new(),
+        },
+        writer,
+    ))
 }
 
 /// Appends changes, or the pages of `snapshot`. The same backup always gives the same frames: the position of an

@@ -93,6 +93,9 @@ pub struct SnapshotInfo {
     pub items: u64,
     /// Bytes of all parts.
     pub bytes: u64,
+    /// The tables that it lacks, and those that a migration has changed.
+    #[serde(default)]
+    pub tables: crate::TableDifferences,
     pub(super) parts: usize,
     pub(super) start: Start,
 }

@@ -16,7 +16,7 @@ use super::lines::Encoder;
 use super::upload::Uploader;
 use crate::past::Pages;
 use crate::relay::{Relay, blocking};
-use crate::{Fetched, Note, Reader, Snapshot, snapshots};
+use crate::{Coverage, Fetched, Note, Reader, Snapshot, snapshots};
 
 /// LIMIT: rounds without a change after which an empty entry proves to a reader that nothing has happened. The
 /// writer checks as often that the bucket still has its snapshot.
@@ -158,11 +158,14 @@ impl Shipper {
     /// Ships a snapshot of the journal, and names it in the next entry.
     async fn snapshot(&mut self, session: &mut ShipSession, snapshot: Snapshot, start: Start) -> Result<()> {
         let (disk, keys) = (Arc::clone(&session.reader.disk), session.reader.keys.clone());
-        let pages = blocking("read the journal", move || Pages::open(&disk, &keys, snapshot, &[])).await;
+        let pages = blocking("read the journal", move || {
+            Ok((Pages::open(&disk, &keys, snapshot, &[])?, Coverage::read(&disk, &keys, &snapshot)?))
+        })
+        .await;
         if pages.as_ref().is_err_and(|error| matches!(error.fault(), Fault::Corrupt | Fault::PositionLost)) {
             self.damaged = Some(snapshot.began);
         }
-        let (pages, uploader, mut cluster) = (pages?, &self.uploader, None);
+        let ((pages, coverage), uploader, mut cluster) = (pages?, &self.uploader, None);
         any_row(&pages, |row| {
             cluster = uploader.cluster_in(row);
             Ok(cluster.is_some() || uploader.identity_key().is_none())
@@ -173,7 +176,8 @@ impl Shipper {
         if !resume.is_refused {
             let time = commit_time(snapshot.ended_at).max(entry.latest);
             let time = time.ok_or_else(|| Error::corrupt("cannot read the journal: a snapshot has no time"))?;
-            entry.snapshot = Some(uploader.snapshot(&pages, start, time).await?);
+            entry.snapshot =
+                Some(SnapshotInfo { tables: coverage.differences, ..uploader.snapshot(&pages, start, time).await? });
             (entry.cluster, entry.complete) = (cluster, Some(time));
         }
         Ok(())

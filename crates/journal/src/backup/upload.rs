@@ -118,7 +118,7 @@ impl Uploader {
         let parts = parts.map(|(index, pages)| self.part(part_name(&name, index), pages)).buffered(OBJECTS);
         let ((), parts) = tokio::try_join!(scan(store, sender), parts.try_collect::<Vec<_>>())?;
         let (items, bytes) = parts.iter().fold((0, 0), |all, part| (all.0 + part.0, all.1 + part.1));
-        Ok(SnapshotInfo { name, time, items, bytes, parts: parts.len(), start })
+        Ok(SnapshotInfo { name, time, items, bytes, tables: Default::default(), parts: parts.len(), start })
     }
 
     /// Writes one part. Returns its number of items, and its bytes.

@@ -6,10 +6,10 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, Position};
 
 use super::part;
-use super::recovery_point::RecoveryPoint;
+use super::recovery_point::{Bound, RecoveryPoint};
 use crate::reader::{Fetched, Reader};
 use crate::records::Note;
-use crate::{Disk, Keys, Snapshot, snapshots};
+use crate::{Coverage, Disk, Keys, Snapshot, snapshots, unbroken};
 
 /// The snapshot from which a restore starts, and the changes that make it consistent.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,14 +23,23 @@ pub struct Base {
 }
 
 /// Returns the newest complete snapshot that becomes consistent at or before `end`, or `None` if there is none.
-/// Compares positions in the journal, not times.
+/// Compares positions in the journal. Only a migration has no position, so if `end` was found for a time in `bound`,
+/// prefers a snapshot of tables that has begun before that.
 ///
 /// # Errors
 /// Corrupt, when the search reads a damaged part of the journal.
-pub fn base(disk: &Arc<dyn Disk>, keys: &Keys, end: &RecoveryPoint) -> Result<Option<Base>> {
-    for snapshot in snapshots(disk, keys)?.into_iter().rev() {
+pub fn base(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, end: &RecoveryPoint) -> Result<Option<Base>> {
+    let mut all = snapshots(disk, keys)?;
+    while let Some(snapshot) = all.pop() {
         // A snapshot that began after `end` may hold changes that are too new.
         if snapshot.began > end.frame {
+            continue;
+        }
+        if matches!(bound, Bound::Time(time) if snapshot.began_at > *time)
+            && let Some(older) = all.last()
+            && Coverage::read(disk, keys, &snapshot)? != Coverage::default()
+            && unbroken(disk, keys, older.began, snapshot.began)?
+        {
             continue;
         }
         let (whole, _) = note(disk, keys, snapshot.ended, |note| match note {

@@ -15,6 +15,7 @@ use super::clock_steps::{Crossing, Placement, place};
 use super::{instant, part};
 use crate::reader::{Fetched, Reader};
 use crate::records::{JournalState, Note};
+use crate::seek::continued_at;
 use crate::segment::{head_of, segments};
 use crate::{Disk, Keys};
 
@@ -66,12 +67,15 @@ pub fn find_point(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64
                 Placement::Uncertain(crossings) => return Err(uncertain(*time, crossings.iter().flat_map(resolve))),
             }
             let all = segments(&**disk)?;
-            for first in all.iter().rev() {
+            for (index, first) in all.iter().enumerate().rev() {
                 let Some(state) = at_segment(*first).initial_state()? else { continue };
                 // Read the whole segment: a search by times would skip frames without times.
                 if state.latest <= *time {
-                    refuse_gap(disk, *first, &state, *time)?;
-                    return seek(at_segment(*first), bound, state.latest, 0, through);
+                    let found = seek(at_segment(*first), bound, state.latest, 0, through)?;
+                    return match before_gap(disk, keys, &all[..=index], *time, &found)? {
+                        Some(before) => Ok(before),
+                        None => refuse_gap(disk, *first, &state, *time).map(|()| found),
+                    };
                 }
             }
             let Some(first) = all.first() else { return Err(empty_journal()) };
@@ -93,6 +97,39 @@ pub fn find_point(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64
     }
 }
 
+/// Returns the point before a gap that was recorded after `time`, if the search has `found` a later one only because no
+/// commit stood in its way. That is the moment before a migration of a quiet source. `all` are the segments up to there.
+///
+/// # Errors
+/// Config, unless the capture has continued where it was: the gap may hold earlier commits.
+fn before_gap(
+    disk: &Arc<dyn Disk>,
+    keys: &Keys,
+    all: &[u64],
+    time: Micros,
+    found: &RecoveryPoint,
+) -> Result<Option<RecoveryPoint>> {
+    let (at_segment, mut earliest) = (|first| Reader::at_segment(Arc::clone(disk), keys.clone(), first), None);
+    for (index, first) in all.iter().enumerate().rev() {
+        let Some(state) = at_segment(*first).initial_state()? else { continue };
+        if commit_time(state.latest) != found.latest || head_of(&**disk, *first)?.is_none_or(|head| head.made <= time) {
+            break;
+        }
+        if state.reached.is_empty() {
+            earliest = Some((index, state));
+        }
+    }
+    let Some((index, state)) = earliest else { return Ok(None) };
+    let (first, continued) = (all[index], continued_at(disk, keys, all[index]));
+    if index > 0 && !continued.is_empty() {
+        let before = seek(at_segment(all[index - 1]), &Bound::Time(time), 0, 0, first - 1)?;
+        if before.at.covers(&continued) {
+            return Ok(Some(before));
+        }
+    }
+    refuse_gap(disk, first, &state, time).map(|()| None)
+}
+
 /// Fails if `time` lies in a gap just before the segment `first`: the source's state at that time is unknown. `state`
 /// is the journal's state at the start of the segment. A gap leaves `state` without positions (and so does a new
 /// journal, where `first` is 1). The gap lasts from the last captured change until the segment's creation.
@@ -104,7 +141,8 @@ fn refuse_gap(disk: &Arc<dyn Disk>, first: u64, state: &JournalState, time: Micr
     if time >= made {
         return Ok(());
     }
-    let (time, from, to) = (instant(time), instant(state.latest), instant(made));
+    let from = if state.latest == 0 { "an unknown time".to_owned() } else { instant(state.latest) };
+    let (time, to) = (instant(time), instant(made));
     Err(Error::config(format!(
         "cannot find {time} in the journal: driftless captured nothing between {from} and {to}, so the state at that \
          time is unknown"
@@ -167,6 +205,12 @@ fn seek(mut reader: Reader, bound: &Bound, latest: Micros, earlier: u64, through
             // The search ends at the gap. A partition whose stopping point was not found keeps the position that it has
             // reached.
             Fetched::Note(Note::Gap { .. }) if !seeker.stopped.is_empty() => break,
+            Fetched::Note(Note::Gap { lost, .. })
+                if matches!(bound, Bound::Time(_)) && reader.sequence() == through =>
+            {
+                seeker.begin(&lost, None);
+                break;
+            }
             Fetched::Note(Note::Gap { lost, .. } | Note::Forgot(lost)) => {
                 seeker.at.retain(|partition| !lost.names(partition) || seeker.stopped.contains(partition));
             }

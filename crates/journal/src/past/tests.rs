@@ -314,7 +314,7 @@ async fn snapshot_read_resumes_after_any_row() {
 fn snapshot_serves_only_positions_from_its_end_on() {
     let faulty = Faulty::default();
     let snapshot = with_pages(&faulty);
-    let serves = |bound: Bound| base(&disk(&faulty), &keys(None), &find(&faulty, &bound)).unwrap();
+    let serves = |bound: Bound| base(&disk(&faulty), &keys(None), &bound, &find(&faulty, &bound)).unwrap();
     let expected = Base { snapshot, begin: at(spot(2)), whole: at(spot(7)) };
     for number in 0..=10 {
         let found = serves(Bound::Position(partition(), spot(number)));

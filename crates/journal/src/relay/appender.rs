@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 use super::flusher::Flusher;
 use super::hub::Hub;
 use crate::segment::segments;
-use crate::{Cursor, Disk, Eviction, Held, Holder, Retained, Retention, Writer};
+use crate::{Coverage, Cursor, Disk, Eviction, Held, Holder, Note, Retained, Retention, Writer};
 
 /// LIMIT: if the disk is full, how long the appender waits before it retries the write.
 const FULL_PAUSE: Duration = Duration::from_secs(1);
@@ -54,6 +54,8 @@ pub(super) type Answer = oneshot::Sender<Result<u64>>;
 pub(super) enum Step {
     /// The snapshot begins at this head of the source, and will take about this many bytes.
     Begin(Checkpoint, u64),
+    /// The tables of the snapshot that has just begun.
+    Cover(Coverage),
     /// A page of the snapshot with this number.
     Page(u64, Batch),
     /// Ends a snapshot: its number, the source's head, and whether the snapshot is complete.
@@ -364,6 +366,7 @@ impl Appender {
                 self.require_room(*bytes)?;
                 self.writer.begin_snapshot(head, now)
             }
+            Step::Cover(coverage) => self.writer.front().note(&Note::Covers(coverage.clone()), now),
             Step::Page(snapshot, batch) => {
                 if self.unchecked_bytes >= ROOM_EVERY {
                     self.require_room(0)?;

@@ -199,6 +199,15 @@ impl Relay {
         Some((Arc::clone(self.disk.get()?), self.settings.keys.clone()))
     }
 
+    /// Makes [`Self::journal`] return the journal although no capture has begun. The caller must own its pipelines.
+    ///
+    /// # Errors
+    /// If the folder cannot be opened.
+    pub fn open_folder(&self) -> Result<()> {
+        // Whoever holds the lock is about to open it.
+        self.running.try_lock().map_or(Ok(()), |_running| self.disk().map(drop))
+    }
+
     /// Stops the capture, and waits until the journal is durable. If the disk is full, the journal may lack the last
     /// changes. The source still has them, because the relay has not released them.
     ///
@@ -256,7 +265,7 @@ impl Relay {
         let (writer, found, snapshot) = blocking("open the journal", move || {
             let (writer, found) = Writer::open(Arc::clone(&disk), options)?;
             let newest = found.snapshots.last().copied();
-            let snapshot = newest.filter(|newest| unbroken(&disk, &keys, newest.began).unwrap_or(false));
+            let snapshot = newest.filter(|newest| unbroken(&disk, &keys, newest.began, u64::MAX).unwrap_or(false));
             Ok((writer, found, snapshot))
         })
         .await?;
@@ -336,6 +345,7 @@ impl Relay {
             disk: Arc::clone(self.disk.get()?),
             keys: self.settings.keys.clone(),
             every: Micros::try_from(settings.every.as_micros()).unwrap_or(Micros::MAX),
+            tables_every: self.settings.periods.tables,
             hub: Arc::clone(hub),
             requests: requests.clone(),
             left_out: Arc::clone(&self.left_out),

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Micros, PartitionId, Position, Steps};
+use driftless_core::model::{Checkpoint, Micros, PartitionId, Position, Steps, Table};
 use driftless_core::pool::Pool;
 use driftless_core::source::Source;
 use driftless_core::store::Store;
@@ -28,7 +28,7 @@ use tokio::sync::oneshot;
 use super::appender::{Request, Step};
 use super::hub::Hub;
 use super::left_out::LeftOut;
-use crate::{Disk, Fetched, Keys, Reader, snapshots};
+use crate::{Coverage, Disk, Fetched, Keys, Reader, TableDifferences, snapshots};
 
 /// LIMIT: the size of a page in bytes. A large page would delay the changes that share its fsync, so a page is just
 /// large enough for efficient reading.
@@ -59,6 +59,8 @@ pub(super) struct Snapshotter {
     pub(super) source: Arc<dyn Source>,
     pub(super) store: Arc<dyn Store>,
     pub(super) every: Micros,
+    /// How often the tables are compared with those of the newest snapshot.
+    pub(super) tables_every: Duration,
     pub(super) is_vital: Option<fn(&[u8]) -> bool>,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) keys: Keys,
@@ -84,6 +86,17 @@ enum Outcome {
     Invalid(&'static str),
 }
 
+/// The next comparison of the source's tables with those of the newest snapshot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Look {
+    /// The first of a capture. If a table was dropped before that, the source could not decode its last changes.
+    First,
+    /// The journal has all rows of a dropped table, so a snapshot would only have less.
+    Later,
+    /// The store cannot tell.
+    Never,
+}
+
 impl Snapshotter {
     /// Takes snapshots until the capture ends.
     pub(super) async fn run(self) {
@@ -95,15 +108,19 @@ impl Snapshotter {
         }
     }
 
-    /// Takes a snapshot whenever the newest one is too old.
+    /// Takes a snapshot whenever the newest one is too old, or lacks a migration.
     async fn keep_fresh(&self) {
         // `needs` is the expected size of the next snapshot, which begins only when there is that much room.
-        let (mut failures, mut needs) = (0, 0);
+        let (mut failures, mut needs, mut look) =
+            (0, 0, if self.left_out.is_allowed { Look::First } else { Look::Never });
         loop {
             // The store shows tables whose changes the journal is about to get again.
-            let due = if self.left_out.due(&*self.source).is_empty() { self.due() } else { PAUSE.0 };
-            if !due.is_zero() {
-                tokio::time::sleep(due.min(LOOK_EVERY)).await;
+            if !self.left_out.due(&*self.source).is_empty() {
+                tokio::time::sleep(PAUSE.0).await;
+                continue;
+            }
+            let due = self.due();
+            if !due.is_zero() && !self.wait_for_migration(due.min(LOOK_EVERY), &mut look).await {
                 continue;
             }
             let mut taken = Taken::default();
@@ -123,6 +140,34 @@ impl Snapshotter {
                 }
             }
         }
+    }
+
+    /// Waits for at most `limit`. Returns whether a migration has outdated the newest snapshot.
+    async fn wait_for_migration(&self, limit: Duration, look: &mut Look) -> bool {
+        if *look == Look::Never {
+            tokio::time::sleep(limit).await;
+            return false;
+        }
+        tokio::time::sleep(limit.min(self.tables_every)).await;
+        // The capture reports a source that does not answer.
+        let Ok(tables) = self.store.tables().await else { return false };
+        let has_stamps = tables.iter().all(|table| table.is_pseudo() || self.store.stamp(table).is_some());
+        let is_first = std::mem::replace(look, if has_stamps { Look::Later } else { Look::Never }) == Look::First;
+        let TableDifferences { altered, dropped, .. } = self.coverage(&tables).await.differences;
+        (!altered.is_empty() || is_first && !dropped.is_empty()) && self.left_out.due(&*self.source).is_empty()
+    }
+
+    /// Describes a snapshot of `tables`, which the store has just listed.
+    async fn coverage(&self, tables: &[Arc<Table>]) -> Coverage {
+        let stamps = tables.iter().filter_map(|table| Some((table.name.clone(), self.store.stamp(table)?))).collect();
+        let (disk, keys, known) = (Arc::clone(&self.disk), self.keys.clone(), self.hub.snapshot());
+        let newest = super::blocking("read the newest snapshot", move || {
+            // The hub knows none from before a gap.
+            let newest = if known.is_some() { known } else { snapshots(&disk, &keys)?.pop() };
+            newest.map(|newest| Coverage::read(&disk, &keys, &newest)).transpose()
+        });
+        // A snapshot that cannot be read covers nothing.
+        Coverage::new(stamps, self.source.unfollowed(), &newest.await.ok().flatten().unwrap_or_default())
     }
 
     /// Warns once if two `snapshot_every` intervals pass without a new snapshot.
@@ -193,6 +238,12 @@ impl Snapshotter {
         self.source.head().await?;
         self.store.visible().await?;
         let tables = self.store.tables().await?;
+        if self.left_out.is_allowed {
+            let coverage = self.coverage(&tables).await;
+            if coverage != Coverage::default() {
+                self.write_step(Step::Cover(coverage)).await?;
+            }
+        }
         let frozen = self.store.frozen().await?;
         let mut moment = None;
         if frozen.is_some() {

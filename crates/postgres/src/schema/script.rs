@@ -12,9 +12,9 @@ use tokio_postgres::Client;
 
 use super::toc::{self, Entry};
 use super::{DumpCache, archive, tables};
-use crate::Endpoint;
-use crate::name::{TableName, literal, quoted};
-use crate::shape::{Column, Script, Shape};
+use crate::name::{TableName, literal, quoted, unless};
+use crate::shape::{Script, Shape};
+use crate::{Endpoint, fingerprint};
 
 /// LIMIT: how often a dump is tried. It gives way to each migration.
 const ATTEMPTS: usize = 3;
@@ -24,15 +24,18 @@ const UNRECORDED: &str =
 /// The scripts of one source.
 pub(crate) struct Scripts {
     dump: DumpCache,
-    /// Each table's last script, with the columns that it had then, by its object id.
-    known: Mutex<HashMap<u32, (Vec<Column>, Script)>>,
+    /// Each table as it was at its last dump, by its object id.
+    known: Mutex<HashMap<u32, Shape>>,
+    /// The object ids of those whose definition has changed since the last [`Self::take_redefined`].
+    redefined: Mutex<BTreeSet<u32>>,
     /// The last error that was logged.
     failure: Mutex<Option<String>>,
 }
 
 impl Scripts {
     pub(crate) fn new(source: Endpoint) -> Self {
-        Self { dump: DumpCache(source, Mutex::default()), known: Mutex::default(), failure: Mutex::default() }
+        let (known, redefined, failure) = Default::default();
+        Self { dump: DumpCache(source, Mutex::default()), known, redefined, failure }
     }
 
     /// Gives each of `shapes` its current script. `client` is a session at the source.
@@ -51,17 +54,23 @@ impl Scripts {
         }
         let known = self.known.lock();
         for shape in shapes {
-            shape.script = known.get(&shape.oid).map(|(_, script)| script.clone()).unwrap_or_default();
+            shape.script = known.get(&shape.oid).map(|known| known.script.clone()).unwrap_or_default();
         }
     }
 
     /// The same for one table of the stream. Asks the source only if the columns have changed.
     pub(crate) async fn attach_known(&self, client: &Client, shape: &mut Shape) {
-        let known = self.known.lock().get(&shape.oid).filter(|(columns, _)| *columns == shape.columns).cloned();
+        let known = self.known.lock().get(&shape.oid).filter(|known| known.columns == shape.columns).cloned();
         match known {
-            Some((_, script)) => shape.script = script,
+            Some(known) => shape.script = known.script,
             None => self.attach(client, std::slice::from_mut(shape)).await,
         }
+    }
+
+    /// Returns the tables for which a dump has found another definition since the last call.
+    pub(crate) fn take_redefined(&self) -> Vec<Shape> {
+        let oids = std::mem::take(&mut *self.redefined.lock());
+        oids.iter().filter_map(|oid| self.known.lock().get(oid).cloned()).collect()
     }
 
     async fn refresh(&self, client: &Client, shapes: &[Shape]) -> Result<()> {
@@ -71,9 +80,14 @@ impl Scripts {
         let wanted: BTreeSet<u32> = self.known.lock().keys().copied().chain(shapes.iter().map(|one| one.oid)).collect();
         let is_wanted = |name: &TableName| wanted.contains(&all[name].oid);
         let (archive, _) = self.dump.get(client, &all, &is_wanted, &[]).await?;
-        let scripts =
-            shapes.iter().map(|shape| (shape.oid, (shape.columns.clone(), script(&archive.entries, shape.oid))));
-        self.known.lock().extend(scripts);
+        for shape in shapes {
+            let now = Shape { script: script(&archive.entries, shape.oid), ..shape.clone() };
+            let definition = fingerprint::definition(&now);
+            let before = self.known.lock().insert(shape.oid, now);
+            if before.as_ref().and_then(fingerprint::definition) != definition {
+                self.redefined.lock().insert(shape.oid);
+            }
+        }
         Ok(())
     }
 }
@@ -123,10 +137,7 @@ fn statement(entry: &Entry) -> String {
         // The server checks the right to create a schema before it sees that there is one.
         ("SCHEMA", _) => {
             let (name, sql) = (literal(&quoted(&entry.name)), literal(sql));
-            format!(
-                "do {}",
-                literal(&format!("begin if to_regnamespace({name}) is null then execute {sql}; end if; end"))
-            )
+            unless(&format!("to_regnamespace({name}) is not null"), &format!("execute {sql}"))
         }
         _ => sql.to_owned(),
     }

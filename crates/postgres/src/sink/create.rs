@@ -10,7 +10,7 @@ use driftless_core::model::Finding;
 use tokio_postgres::error::SqlState;
 
 use crate::conn::{Query as _, translate};
-use crate::name::{literal, quoted};
+use crate::name::{literal, qualified, quoted, unless};
 use crate::shape::{Identity, Shape};
 use crate::writer::session::Session;
 
@@ -37,7 +37,7 @@ pub(crate) fn unless_there(statement: &str) -> String {
 pub(crate) fn table(shape: &Shape, has_keys: bool) -> Result<String> {
     if shape.script.table.is_empty() {
         return Err(Error::config(format!(
-            "cannot create table {:?} in the destination: `pg_dump` did not run at the source when its rows were captured",
+            "cannot create table {:?} in the destination: its definition was not recorded with its rows, which needs `pg_dump` beside the capture",
             shape.full_name()
         )));
     }
@@ -48,15 +48,16 @@ pub(crate) fn table(shape: &Shape, has_keys: bool) -> Result<String> {
 /// Returns the statements that add a table's constraints and indexes, as the source's server has printed them.
 pub(crate) fn keys(shape: &Shape) -> Vec<String> {
     let table = shape.table_name();
+    let oid = format!("{}::regclass", literal(&table.to_string()));
     let constraints = shape.constraints.iter().map(|one| {
-        let (oid, name) = (literal(&table.to_string()), literal(&one.name));
-        let there = format!("select from pg_constraint where conrelid = {oid}::regclass and conname = {name}");
-        format!("do {}", literal(&format!("begin if not exists ({there}) then {}; end if; end", one.addition(&table))))
+        let there = format!("select from pg_constraint where conrelid = {oid} and conname = {}", literal(&one.name));
+        unless(&format!("exists ({there})"), &one.addition(&table))
     });
     // Unlike a failed `create index`, this does not wait for the table's writers.
     let indexes = shape.indexes.iter().map(|one| {
-        let name = literal(&crate::name::qualified(&shape.schema, &one.name));
-        format!("do {}", literal(&format!("begin if to_regclass({name}) is null then {}; end if; end", one.definition)))
+        let name = literal(&qualified(&shape.schema, &one.name));
+        let there = format!("select from pg_index where indrelid = {oid} and indexrelid = to_regclass({name})");
+        unless(&format!("exists ({there})"), &one.definition)
     });
     let identity = match (shape.identity, &shape.identity_index) {
         (Identity::Full, _) => Some("full".to_owned()),

@@ -19,17 +19,16 @@ mod sequences;
 mod sessions;
 mod tables;
 mod time;
+mod visible;
 
 use std::collections::HashMap;
+use std::fmt::Display;
 use std::sync::Arc;
-use std::time::Duration;
 
-use driftless_core::backoff::Backoff;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Op, Position, Steps, Table};
 use driftless_core::source::Fut;
 use driftless_core::store::{Range, Stamp, Store};
-use driftless_core::telemetry::waits::Waiting;
 use futures_util::TryStreamExt;
 use parking_lot::Mutex;
 use plan::{Plan, Scratch, field};
@@ -38,7 +37,9 @@ use reader_cache::{MAX_READERS, ReaderCache};
 use run::Run;
 use sessions::{Lease, Sessions};
 use tables::missing;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::{Row, RowStream};
+use visible::wait_for_open_transactions;
 
 use crate::catalog::{self, Need, Refusal, Scope};
 use crate::conn::{Endpoint, Query as _, Session, translate};
@@ -362,7 +363,7 @@ impl PgStore {
         let mut lease = self.sessions.take().await?;
         lease.busy();
         let rows = lease.client().query_typed_raw(sql, Vec::<(i32, _)>::new()).await;
-        Ok(Stream { rows: Box::pin(rows.map_err(|error| translate(&error, "read a table"))?), lease })
+        Ok(Stream { rows: Box::pin(rows.map_err(|error| self.read_failed(&error, "read a table"))?), lease })
     }
 
     async fn rows_of(&self, table: &Arc<Table>, keys: &[&[u8]], mut batch: Batch) -> Result<Batch> {
@@ -382,7 +383,7 @@ impl PgStore {
         }
         let (sql, types) = plan.get(false);
         let arrays = plan.key_arrays(keys)?;
-        let failed = |error| translate(&error, format_args!("get rows of table {:?}", table.name));
+        let failed = |error| self.read_failed(&error, format_args!("get rows of table {:?}", table.name));
         let mut lease = self.sessions.take().await?;
         lease.busy();
         let rows = lease.client().query_typed_raw(&sql, arrays.iter().zip(types)).await.map_err(failed)?;
@@ -397,29 +398,13 @@ impl PgStore {
         Ok(batch)
     }
 
-    /// Waits until every transaction that is now open has ended.
-    ///
-    /// Each open transaction keeps a lock on its own id until its rows are visible. So `pg_locks` shows all open
-    /// transactions. A snapshot would not show them all: its list stops at the highest transaction id that has already
-    /// *ended*.
-    async fn wait_for_open_transactions(&self) -> Result<()> {
-        // LIMIT: shortest and longest pause between two checks. Most transactions end within the shortest.
-        const PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
-        const SQL: &str = "select coalesce(array_agg(distinct transactionid::text), '{}') from pg_catalog.pg_locks
-            where locktype = 'transactionid' and mode = 'ExclusiveLock' and granted";
-        let open_transactions = || async {
-            let client = self.sessions.endpoint().borrow().await?;
-            let failed = |error| translate(&error, "look up the open transactions");
-            client.value::<Vec<String>>(SQL, &[]).await.map_err(failed).inspect(|_| client.give_back())
-        };
-        let first = open_transactions().await?;
-        if first.is_empty() {
-            return Ok(());
+    /// Translates the error of a read. A table that was altered since [`Self::load`] can be read with a new plan.
+    fn read_failed(&self, error: &tokio_postgres::Error, attempt: impl Display) -> Error {
+        if !matches!(error.code(), Some(&SqlState::UNDEFINED_COLUMN | &SqlState::UNDEFINED_TABLE)) {
+            return translate(error, attempt);
         }
-        let _waits = Waiting::on("open transactions of the source to end; pg_stat_activity lists them");
-        let is_any_left =
-            |now: &Result<Vec<String>>| now.as_ref().is_ok_and(|now| first.iter().any(|id| now.contains(id)));
-        Backoff::new(PAUSE.0, PAUSE.1).retry(open_transactions, is_any_left).await.map(drop)
+        self.plans.lock().clear();
+        Error::transient(format!("{}; the table was altered meanwhile", translate(error, attempt)))
     }
 
     async fn freeze(&self) -> Result<Box<dyn Store>> {
@@ -457,8 +442,10 @@ impl Store for PgStore {
 
     fn stamp(&self, table: &Table) -> Option<Stamp> {
         let id = tables::id(table)?;
-        let fingerprint = self.cached_plan(&table.name).map(|plan| fingerprint::of(&plan.shape)).unwrap_or_default();
-        Some(Stamp { id, fingerprint, is_continuous: fingerprint::is_gapless })
+        let plan = self.cached_plan(&table.name);
+        let fingerprint = plan.as_ref().map(|plan| fingerprint::of(&plan.shape)).unwrap_or_default();
+        let definition = plan.and_then(|plan| fingerprint::definition(&plan.shape));
+        Some(Stamp { id, fingerprint, is_continuous: fingerprint::is_gapless, definition })
     }
 
     fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
@@ -488,7 +475,9 @@ impl Store for PgStore {
     }
 
     fn visible(&self) -> Fut<'_, ()> {
-        Box::pin(async { if self.sessions.is_frozen() { Ok(()) } else { self.wait_for_open_transactions().await } })
+        Box::pin(async {
+            if self.sessions.is_frozen() { Ok(()) } else { wait_for_open_transactions(self.sessions.endpoint()).await }
+        })
     }
 
     fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {

@@ -156,6 +156,10 @@ impl Definitions for Catalog {
         })
     }
 
+    fn take_redefined(&self) -> Vec<Shape> {
+        self.scripts.as_ref().map(|scripts| scripts.take_redefined()).unwrap_or_default()
+    }
+
     fn is_replicated(&self, schema: &str, name: &str) -> bool {
         // `tables` also has tables that match no pattern: Teleport's, and those that inherit from a matching table.
         matches!(&self.scope, Scope::Raw(patterns) if catalog::covers(patterns, schema, name))

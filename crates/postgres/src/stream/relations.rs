@@ -42,6 +42,10 @@ pub(super) trait Definitions: Send + Sync {
     fn type_name(&self, oid: u32, typmod: i32) -> Fut<'_, String>;
     /// Reads the current values of the replicated sequences. The `Lsn` is where the log ended just before that read.
     fn sequences(&self) -> Fut<'_, (Lsn, Sequences)>;
+    /// Returns the tables whose recorded definition has changed since the last call.
+    fn take_redefined(&self) -> Vec<Shape> {
+        Vec::new()
+    }
     /// Whether the table is replicated. A publication that driftless did not create may have more tables.
     fn is_replicated(&self, schema: &str, name: &str) -> bool;
 }
@@ -104,6 +108,22 @@ impl Relations {
         match self.known.get(&oid) {
             Some(Some(followed)) => format!("table {:?}", followed.shape.full_name()),
             _ => format!("a table (oid {oid})"),
+        }
+    }
+
+    /// Gives the next rows of a table the script, indexes and labels that it has `now`. The stream reports none of them,
+    /// and a restore creates the table as its last row describes it.
+    pub(super) fn redefine(&mut self, now: Shape) {
+        let Some(Some(Followed { table, shape, .. })) = self.known.get_mut(&now.oid) else { return };
+        let form = |shape: &Shape| {
+            let columns = shape.columns.iter().map(|column| (column.name.clone(), column.type_oid, column.typmod));
+            (shape.full_name(), shape.key.clone(), columns.collect::<Vec<_>>())
+        };
+        // Otherwise the stream has yet to reach a migration.
+        if form(shape) == form(&now) {
+            let Shape { script, constraints, indexes, types, identity, identity_index, .. } = now;
+            *shape = Shape { script, constraints, indexes, types, identity, identity_index, ..shape.clone() };
+            *table = shape.table();
         }
     }
 

@@ -148,6 +148,7 @@ impl PostgresTail {
             let mut batch = self.pool.take().await;
             self.assembler.begin(&mut batch);
             self.batch = Some(batch);
+            self.definitions.take_redefined().into_iter().for_each(|now| self.relations.redefine(now));
         }
         let reading = self.sequences.lock().take();
         if let Some((at, values)) = reading {

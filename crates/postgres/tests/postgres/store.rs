@@ -675,6 +675,20 @@ async fn rows_behind_sorted_keys_are_current_when_their_page_is_read() {
 }
 
 #[tokio::test]
+async fn a_table_that_is_altered_during_a_read_can_be_read_again() {
+    let server = pg::primary();
+    let database = server.database("altered_meanwhile");
+    server.psql(&database, "create table t (id int primary key, v text); insert into t values (1, 'a')");
+    let store = raw_source(server, &database, &["public.t"]);
+    let range = store.ranges(1).await.unwrap().remove(0);
+    server.psql(&database, "alter table t rename v to w");
+    let failed = driftless_core::pages::Pages::new(&store, &range, 1000).next().await.map(drop);
+    assert_eq!(failed.unwrap_err().fault(), Fault::Transient);
+    let range = store.range(&range.name).await.unwrap();
+    assert_eq!(page(&store, &range, &Position::Start, 1000).await.len(), 1);
+}
+
+#[tokio::test]
 async fn a_scan_that_continues_an_abandoned_one_sees_new_rows() {
     let server = pg::primary();
     let database = server.database("sorted_anew");
