@@ -43,6 +43,8 @@ fn options(settings: &Options, pipeline: &PipelineOptions<'_>) -> Options {
 pub(crate) fn source(settings: &Options, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
     let (place, server) = open(settings, pipeline, Side::Source)?;
     let (source, [store, followed]) = (Arc::new(PostgresSource::new(&server.options)?), server.stores()?);
+    // `clone` reads this one.
+    let store = if pipeline.sink.is_some_and(|sink| sink.is_topic()) { store.with_scripts_of(&source) } else { store };
     let (store, followed) = (Arc::new(store), Arc::new(followed.with_scripts_of(&source)));
     Ok(SourceEndpoint {
         followed,
