@@ -106,7 +106,14 @@ impl Store for KafkaStore {
     fn ranges(&self, _: usize) -> Fut<'_, Vec<Range>> {
         Box::pin(async {
             let range = |table: Arc<Table>| Range { name: format!("{}{RANGE_SUFFIX}", table.name), table };
-            Ok(self.tables().await?.into_iter().map(range).collect())
+            let mut tables = self.tables().await?;
+            // The topic may still have rows of an earlier table of the same name.
+            if let Role::Capture(catalog) = &self.role {
+                let mut new = catalog.resynced.lock().clone();
+                new.retain(|new| tables.iter().all(|known| known.name != new.name));
+                tables.extend(new);
+            }
+            Ok(tables.into_iter().map(range).collect())
         })
     }
 

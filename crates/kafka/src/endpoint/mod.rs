@@ -90,6 +90,7 @@ fn catalog(layout: Layout, pipeline: &PipelineOptions<'_>) -> Result<Catalog> {
         columns,
         prepared: Mutex::default(),
         refitted: Mutex::default(),
+        resynced: Mutex::default(),
         progress: Mutex::default(),
     })
 }

@@ -50,6 +50,8 @@ pub(crate) struct Catalog {
     pub(crate) prepared: Mutex<Option<Vec<Arc<Table>>>>,
     /// The same for `refit`. These tables join the others.
     pub(crate) refitted: Mutex<Vec<Arc<Table>>>,
+    /// The tables of the last call of `refit`. Their resync may begin before the next commit.
+    pub(crate) resynced: Mutex<Vec<Arc<Table>>>,
     /// The capture's lag, and the time up to which the topic is complete.
     pub(crate) progress: Mutex<Option<(Duration, Micros)>>,
 }
@@ -235,12 +237,14 @@ impl Sink for KafkaSink {
         if self.catalog.layout == Layout::Raw && !tables.is_empty() {
             self.catalog.prepared.lock().replace(tables.to_vec());
             self.catalog.refitted.lock().clear();
+            self.catalog.resynced.lock().clear();
         }
         Box::pin(async { Ok(()) })
     }
 
     fn refit<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, ()> {
         self.catalog.refitted.lock().extend_from_slice(tables);
+        tables.clone_into(&mut self.catalog.resynced.lock());
         Box::pin(async { Ok(()) })
     }
 

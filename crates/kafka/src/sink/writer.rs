@@ -57,6 +57,8 @@ struct TopicLane {
     encoders: HashMap<String, (Arc<Table>, TableEncoder)>,
     /// The tables that the open transaction adds to the state topic.
     new_tables: Vec<(TableId, Arc<Table>)>,
+    /// The tables of the state that the last call of `prepare` did not have.
+    unlisted: Vec<String>,
     /// The key, the value and the header of the record that is being written.
     buffers: [Vec<u8>; 3],
     /// The time of the last [`TopicLane::inspect`], and the number of partitions that it found.
@@ -89,7 +91,7 @@ impl TopicLane {
         self.inspect()?;
         self.record.checkpoint.retain(|partition| !commit.forget.contains(partition));
         self.record.checkpoint.merge(&commit.upto);
-        self.note_tables()?;
+        self.note_tables(commit.upto.is_empty() && commit.changes.is_empty())?;
         self.write_changes(&commit.changes)?;
         self.state.advance(commit.number, &self.record.checkpoint);
         self.finish()?;
@@ -168,13 +170,21 @@ impl TopicLane {
         Ok(())
     }
 
-    /// Adds the tables from the last calls of `prepare` and `refit` to the state. Stale tables stay as they are.
-    fn note_tables(&mut self) -> Result<()> {
+    /// Adds the tables from the last calls of `prepare` and `refit` to the state, and removes others unless they are
+    /// stale. A commit that `is_idle` removes none: it may come before the one that says which tables are stale.
+    fn note_tables(&mut self, is_idle: bool) -> Result<()> {
         let prepared = self.sink.catalog.prepared.lock().take();
         if prepared.is_some() {
-            self.state.tables.retain(|name, _| self.record.checkpoint.stale_tables().any(|stale| stale == name));
+            self.unlisted = self.state.tables.keys().cloned().collect();
         }
         let tables = [prepared.unwrap_or_default(), std::mem::take(&mut self.sink.catalog.refitted.lock())].concat();
+        self.unlisted.retain(|name| tables.iter().all(|table| table.name != *name));
+        if !is_idle {
+            let is_stale = |name: &str| self.record.checkpoint.stale_tables().any(|stale| stale == name);
+            for name in self.unlisted.drain(..).filter(|name| !is_stale(name)) {
+                self.state.tables.remove(&name);
+            }
+        }
         if tables.is_empty() {
             return Ok(());
         }
@@ -367,7 +377,7 @@ impl KafkaWriter {
         record: LaneRecord,
         survey: Option<Survey>,
     ) -> Result<Self> {
-        let (census, expected, encoders, new_tables, buffers, inspected, restart) = Default::default();
+        let (census, expected, encoders, new_tables, unlisted, buffers, inspected, restart) = Default::default();
         let seal = sink.topic.seal(&state);
         let mut lane = TopicLane {
             sink,
@@ -379,6 +389,7 @@ impl KafkaWriter {
             expected,
             encoders,
             new_tables,
+            unlisted,
             buffers,
             inspected,
             restart,
