@@ -230,3 +230,29 @@ fn a_record_has_a_large_value_once_and_a_larger_one_is_named() {
         "{refused}"
     );
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn an_altered_table_stays_in_the_state_while_its_resync_begins() {
+    let (source, sink) = (PgDb::empty(pg::primary(), "stays"), PgDb::empty(pg::secondary(), "stays"));
+    source.run(
+        "create table beside (id int primary key); create table t (id int primary key); insert into t values (1), (2)",
+    );
+    let (capture, applier, topic) = tables("stays", &source, &sink);
+    let program = capture.start("run", &[]);
+    capture.until_caught_up(PATIENCE);
+    program.kill();
+    source.run("alter table t add n int default 7; delete from t where id = 1");
+    // Idle commits then come between all steps of a session.
+    capture.timing("idle_commit=10ms");
+    let program = capture.start("run", &[]);
+    capture.wait("the table is resynced", PATIENCE, || capture.log().contains("the table is resynced"));
+    assert!(program.stop(PATIENCE).success());
+    let mut kcat = kafka::shared().kcat(&["-C", "-e", "-t", &format!("{topic}.driftless")]);
+    let states = kcat.stdout(std::process::Stdio::piped()).output().unwrap().stdout;
+    let states = String::from_utf8_lossy(&states);
+    let lists: Vec<_> = states.lines().filter(|state| state.contains(r#""tables":{"public.beside":"#)).collect();
+    assert!(!lists.is_empty() && lists.iter().all(|state| state.contains(r#""public.t":"#)), "{states}");
+    applier.done("clone", &[]);
+    assert_eq!(sink.run("select * from t"), "2|7");
+}
