@@ -173,7 +173,9 @@ fn a_schema_change_waiting_for_a_reader_does_not_block_other_readers() {
         let mut report = sink.psql().stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
         let mut input = report.stdin.take().unwrap();
         writeln!(input, "begin; select count(*) from t;").unwrap();
-        let reads = "select pid from pg_locks where relation = 't'::regclass and pid <> pg_backend_pid()";
+        // driftless's own `pg_dump` may lock the table, too.
+        let reads = "select pid from pg_locks join pg_stat_activity using (pid) where relation = 't'::regclass \
+            and datname = current_database() and application_name = 'psql' and pid <> pg_backend_pid()";
         site.wait("the report is reading the table", PATIENCE, || !sink.run(reads).is_empty());
         let reader = format!("process {} (role postgres", sink.run(reads));
         source.run(sql);
