@@ -97,6 +97,7 @@ prove 11.1 backup-attacks tests backup::attacks::
 prove 11.2 backup-rates tests backup::rates::
 prove 12.1 far tests far::seconds
 prove 13.1 firestore-routes tests firestore::emulator::route
+prove 13.2 firestore-reconnects tests firestore::emulator::a_listener_that_reconnects
 prove 14.1 move scripts/bench_move.sh
 for number in "${wanted[@]}"; do
   [[ " ${known[*]} " == *" $number "* ]] || { echo "there is no proof $number: scripts/prove.sh lists them" >&2; failed=1; }

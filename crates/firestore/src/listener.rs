@@ -5,6 +5,9 @@
 //! - After `RESET`, the service sends everything again. A document that it leaves out was deleted.
 //! - A resumed stream may omit deletes, and sends a count instead. If that differs, the listener starts over.
 //! - A scan may copy a document that lives only between two consistent points. The listener then deletes it.
+//!
+//! One lost message would make such an inference delete a living document. Google's emulator does end a round early, or
+//! repeats an old one, if a write meets a new stream. So the caller first checks the *doubts* of a [`Point`].
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -49,10 +52,21 @@ pub(crate) struct Step {
     pub(crate) bytes: usize,
 }
 
+/// A consistent point that the stream has announced.
+pub(crate) struct Point {
+    pub(crate) time: Micros,
+    token: Vec<u8>,
+    /// What a read at `time` must find, by id: nothing if a delete was only inferred, or the update time of a version
+    /// that is older than the one in the index.
+    pub(crate) doubts: BTreeMap<String, Option<Micros>>,
+}
+
 /// What the caller must do after a message.
 pub(crate) enum Outcome {
     Wait,
-    Deliver(Step),
+    /// Read the doubted documents. If they agree, call [`Listener::step`]. Otherwise, call [`Listener::forget_token`]
+    /// and open a new stream.
+    Confirm(Point),
     /// Open a new stream.
     StartOver,
     /// The service has removed the target, with this gRPC code.
@@ -112,7 +126,7 @@ impl Listener {
     }
 
     /// Makes the next stream send everything.
-    fn forget_token(&mut self) {
+    pub(crate) fn forget_token(&mut self) {
         self.token = None;
     }
 
@@ -192,15 +206,28 @@ impl Listener {
             (TargetChangeType::Current, _) => self.is_current = true,
             // A new stream may begin at a time that an earlier one has passed.
             (TargetChangeType::NoChange, Some(time)) if is_global && self.is_current && self.reached < Some(time) => {
-                (self.reached, self.token) = (Some(time), Some(change.resume_token).filter(|token| !token.is_empty()));
-                return Outcome::Deliver(self.step(time));
+                return Outcome::Confirm(Point { time, token: change.resume_token, doubts: self.doubts(time) });
             }
             _ => {}
         }
         Outcome::Wait
     }
 
-    fn step(&mut self, time: Micros) -> Step {
+    fn doubts(&self, time: Micros) -> BTreeMap<String, Option<Micros>> {
+        let updated = |id: &String| self.pending.get(id).and_then(Change::updated);
+        let older =
+            self.pending.keys().filter(|id| updated(id).zip(self.index.get(*id)).is_some_and(|(new, old)| new < old.0));
+        let omitted = self.is_reset.then_some(&self.index).into_iter().flatten();
+        let omitted = omitted.filter(|(id, (_, round))| *round != self.round && !self.pending.contains_key(*id));
+        let unknown =
+            self.reads.iter().filter(|(id, at)| **at <= time && !self.index.contains_key(*id) && updated(id).is_none());
+        let all = older.chain(omitted.map(|(id, _)| id)).chain(unknown.map(|(id, _)| id));
+        all.map(|id| (id.clone(), updated(id))).collect()
+    }
+
+    /// Moves to a point that was confirmed. No message may be taken between the point and this call.
+    pub(crate) fn step(&mut self, Point { time, token, doubts }: Point) -> Step {
+        (self.reached, self.token, self.is_reset) = (Some(time), Some(token).filter(|token| !token.is_empty()), false);
         let mut changes = std::mem::take(&mut self.pending);
         changes.retain(|id, change| match change {
             Change::Put { updated, .. } => {
@@ -209,13 +236,12 @@ impl Listener {
             }
             Change::Delete => self.index.remove(id).is_some(),
         });
-        if std::mem::take(&mut self.is_reset) {
-            changes.extend(
-                self.index.extract_if(|_, (_, round)| *round != self.round).map(|(id, _)| (id, Change::Delete)),
-            );
+        for (id, _) in doubts.into_iter().filter(|(_, updated)| updated.is_none()) {
+            self.index.remove(&id);
+            changes.insert(id, Change::Delete);
         }
-        let passed = self.reads.extract_if(|_, at| *at <= time);
-        changes.extend(passed.filter(|(id, _)| !self.index.contains_key(id)).map(|(id, _)| (id, Change::Delete)));
+        // A read that was noted since the point is judged at the next one.
+        self.reads.retain(|id, at| *at > time || !(self.index.contains_key(id) || changes.contains_key(id)));
         let bytes = std::mem::take(&mut self.held) + changes.len() * ENTRY_BYTES;
         Step { time, changes: changes.into_iter().collect(), bytes }
     }

@@ -8,8 +8,8 @@ use crate::api::listen_response::ResponseType;
 use crate::api::target_change::TargetChangeType::{self, Add, Current, NoChange, Remove, Reset};
 use crate::api::value::ValueType::{IntegerValue, StringValue};
 use crate::api::{Document, DocumentChange, DocumentDelete, DocumentRemove, ExistenceFilter, TargetChange};
-use crate::body::{Contents, Fields, KIND, timestamp};
-use crate::listener::{Body, Change, Listener, Outcome, TARGET};
+use crate::body::{Contents, Fields, KIND, id_of, timestamp};
+use crate::listener::{Body, Change, Listener, Outcome, Point, TARGET};
 
 /// The update time of each document.
 type Versions = BTreeMap<String, i64>;
@@ -107,12 +107,46 @@ impl Script {
         for (number, message) in self.messages(resets, behind).into_iter().enumerate() {
             match (number < most).then(|| self.listener.take(message)) {
                 Some(Outcome::Wait) => {}
-                Some(Outcome::Deliver(step)) => self.apply(step.time as usize, step.changes),
+                Some(Outcome::Confirm(point)) => {
+                    assert!(self.agrees(&point), "a true stream was refuted");
+                    let step = self.listener.step(point);
+                    self.apply(step.time as usize, step.changes);
+                }
                 Some(Outcome::StartOver) if !may_omit => panic!("the count was right"),
                 Some(Outcome::Removed(_)) => panic!("another target was removed"),
                 Some(Outcome::StartOver) | None => return self.sent = None,
             }
         }
+    }
+
+    fn agrees(&self, point: &Point) -> bool {
+        point.doubts.iter().all(|(id, updated)| self.history[point.time as usize].get(id) == updated.as_ref())
+    }
+
+    /// Sends a round in which a document of the last step is left out, or older than it was there.
+    fn lie(&mut self, id: &str, is_older: bool) {
+        let known = self.history[self.reached].get(id).filter(|_| self.history[self.now()].contains_key(id)).copied();
+        let Some(known) = known else { return };
+        self.write(|_, _| None);
+        for mut message in self.messages(true, 0) {
+            match &mut message {
+                ResponseType::Filter(_) => continue,
+                ResponseType::DocumentChange(DocumentChange { document: Some(sent), .. })
+                    if id_of(&sent.name) == id =>
+                {
+                    if !is_older {
+                        continue;
+                    }
+                    *sent = document(id, known - 1);
+                }
+                _ => {}
+            }
+            if let Outcome::Confirm(point) = self.listener.take(message) {
+                assert!(!self.agrees(&point), "a false round was believed");
+            }
+        }
+        self.listener.forget_token();
+        self.sent = None;
     }
 
     fn apply(&mut self, time: usize, changes: Vec<(String, Change)>) {
@@ -146,7 +180,7 @@ proptest! {
     #[test]
     fn nothing_is_lost_and_no_key_goes_back(
         room in 0_usize..150,
-        acts in prop::collection::vec((0_u8..12, 0_u8..5, 0_usize..4, 0_usize..24), 0..200),
+        acts in prop::collection::vec((0_u8..13, 0_u8..5, 0_usize..4, 0_usize..24), 0..200),
     ) {
         let (listener, replica) = (Listener::new(Contents::Events, room), Versions::new());
         let mut script = Script { history: vec![Versions::new()], sent: None, listener, replica, reached: 0, scanned: 0 };
@@ -155,6 +189,7 @@ proptest! {
                 0..3 => script.write(|all, now| all.insert(id.to_string(), now)),
                 3..6 => script.write(|all, _| all.remove(&id.to_string())),
                 6..8 => script.scan(id.to_string()),
+                12 => script.lie(&id.to_string(), behind == 0),
                 _ => script.send(act == 8, behind, most),
             }
         }

@@ -3,7 +3,7 @@
 //! A listener of audit events covers only a *window*: the events of the last hour. An event that is written later than
 //! that after its own time is *late*. Whenever the window moves, a search finds the late events of the last week.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use crate::api::value::ValueType::IntegerValue;
 use crate::api::{Document, ListenRequest, Target};
 use crate::body::{CREATED, SECOND, id_of, micros};
 use crate::client::Client;
-use crate::listener::{Body, Change, ENTRY_BYTES, Listener, Outcome, Step, TARGET};
+use crate::listener::{Body, Change, ENTRY_BYTES, Listener, Outcome, Point, Step, TARGET};
 use crate::query::Query;
 use crate::settings::Options;
 
@@ -38,6 +38,8 @@ const LATE_DAYS: i64 = 7;
 const DAY: i64 = 86_400;
 /// The shortest time between two requests for a consistent point. Each costs a read.
 const PROBE_EVERY: Duration = Duration::from_millis(100);
+/// LIMIT: doubted documents that are read at once. Hardly any of them exists.
+const DOUBTS_AT_ONCE: usize = 500;
 const ATTEMPT: &str = "listen to documents";
 
 /// The listeners of state in this process. Pipelines that share a reader open a store each.
@@ -210,9 +212,10 @@ impl Follower {
                 Outcome::Wait => due = due.map(|_| Instant::now() + limit),
                 Outcome::StartOver => return Ok(()),
                 Outcome::Removed(code) => return Err(self.client.fault(ATTEMPT, &Status::new(code.into(), ""))),
-                Outcome::Deliver(step) if Some(step.time) < least => break,
-                Outcome::Deliver(step) => {
-                    let time = step.time;
+                Outcome::Confirm(point) if Some(point.time) < least => break,
+                Outcome::Confirm(point) => {
+                    self.confirm(&point).await?;
+                    let (time, step) = (point.time, self.listener.lock().step(point));
                     self.append(step);
                     due = None;
                     if let Some(window) = self.window.as_mut().filter(|window| time >= window.moved + MOVE_EVERY) {
@@ -224,6 +227,21 @@ impl Follower {
         }
         // A listener of events needs no history: their update times say which are new.
         *self.listener.lock() = Listener::new(self.client.options().contents(), self.memory / 32);
+        Ok(())
+    }
+
+    /// Reads the doubted documents of a point. Fails unless they are as the stream has implied.
+    async fn confirm(&self, point: &Point) -> Result<()> {
+        for doubts in Vec::from_iter(&point.doubts).chunks(DOUBTS_AT_ONCE) {
+            let names = doubts.iter().map(|(id, _)| self.client.name(id)).collect();
+            let (documents, _) = self.client.get(names, Some(point.time)).await?;
+            let found: HashMap<_, _> =
+                documents.iter().map(|one| (id_of(&one.name), one.update_time.map(micros))).collect();
+            if doubts.iter().any(|(id, updated)| found.get(id.as_str()).copied().flatten() != **updated) {
+                self.listener.lock().forget_token();
+                return Err(self.client.incomplete());
+            }
+        }
         Ok(())
     }
 

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 
 use crate::promote::cluster_items;
 use crate::prove::kills::{Histogram, killed};
+use crate::prove::observer::Observer;
 use crate::prove::sides::{Side, Writer};
 
 fn db(side: &Side) -> &Arc<FirestoreDb> {
@@ -84,6 +85,31 @@ fn route_through_kafka() {
     capture.until_caught_up(PATIENCE);
     kafka::until_applied(&applier);
     source.assert_in(&sink);
+}
+
+/// If a write meets a new stream, the emulator may announce a consistent point after only a part of the collection.
+#[test]
+#[ignore = "make test-long"]
+fn a_listener_that_reconnects_under_a_writer_takes_nothing_back() {
+    let folder = tempfile::tempdir().unwrap();
+    let (source, sink) = (Side::firestore(&items(pick(60, 300))), Side::sqlite(&folder.path().join("dst"), None));
+    let yaml = format!("src: {}\ndst: {}\nbrake: {{ percent: 100 }}\n", source.yaml(), sink.yaml());
+    let site = Site::new("firestore-reconnects", &yaml);
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    let (observer, writer) = (Observer::start(&sink), Writer::start(&source, Duration::from_millis(pick(80, 20))));
+    let cuts = pick(3, 60);
+    for _ in 0..cuts {
+        source.way().set(Weather::Cut);
+        source.way().set(Weather::Fair);
+        let position = observer.position();
+        site.wait("changes arrive again", PATIENCE, || observer.position() > position + 1);
+    }
+    writer.finish();
+    site.until_caught_up(PATIENCE);
+    assert_eq!(observer.finish().went_back, Vec::<String>::new(), "{}", site.log());
+    source.assert_in(&sink);
+    figure("13.2", "firestore-reconnects", format!("{cuts} lost connections, sink equals source, no key went back"));
 }
 
 #[test]

@@ -12,7 +12,7 @@ mod full;
 mod kafka;
 pub mod kills;
 mod objects;
-mod observer;
+pub mod observer;
 #[cfg(feature = "prove")]
 mod page;
 mod past;
