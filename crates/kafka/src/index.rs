@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
+use driftless_core::failpoint;
 use driftless_core::model::Table;
 use parking_lot::Mutex;
 use rdkafka::Message as _;
@@ -108,6 +109,7 @@ impl Index {
     }
 
     fn empty(&self, metadata: Metadata, has_census: bool) -> Result<Rows> {
+        failpoint::reach("kafka-index-begun");
         let (topic, file) = (Arc::clone(&self.topic), temporary::create(&self.folder, SCHEMA)?);
         let (key, count) = (topic.options.key.clone().filter(|_| has_census), topic.options.partitions);
         let census = key.map(|key| Census::new(key, count, &self.folder)).transpose()?;

@@ -233,6 +233,31 @@ fn a_record_has_a_large_value_once_and_a_larger_one_is_named() {
 
 #[test]
 #[ignore = "make test-long"]
+fn the_topic_is_read_for_a_partial_update_while_no_transaction_is_open() {
+    let (source, sink) = (PgDb::empty(pg::primary(), "unread"), PgDb::empty(pg::secondary(), "unread"));
+    source.run(
+        "create table t (id int primary key, n int, large text); alter table t alter large set storage external;
+         insert into t values (0, 0, repeat('x', 5000))",
+    );
+    let (capture, applier, topic) = tables("unread", &source, &sink);
+    let program = capture.start("run", &[]);
+    capture.until_caught_up(PATIENCE);
+    assert!(program.stop(PATIENCE).success());
+    // These are more rows than the producer queues, so the broker would have some of them.
+    source.run("begin; insert into t select generate_series(1, 15000); update t set n = 1 where id = 0; commit");
+    let written = || (0..3).map(|partition| kafka::shared().raw_records(&topic, partition).len()).sum::<usize>();
+    let (before, program) = (written(), capture.start_until("kafka-index-begun", 1));
+    assert_eq!(written(), before, "consumers wait for an open transaction");
+    program.kill();
+    let _running = capture.start("run", &[]);
+    capture.until_caught_up(PATIENCE);
+    applier.done("clone", &[]);
+    let rows = "select count(*), sum(n), md5(max(large)) from t";
+    assert_eq!(sink.run(rows), source.run(rows));
+}
+
+#[test]
+#[ignore = "make test-long"]
 fn an_altered_table_stays_in_the_state_while_its_resync_begins() {
     let (source, sink) = (PgDb::empty(pg::primary(), "stays"), PgDb::empty(pg::secondary(), "stays"));
     source.run(
