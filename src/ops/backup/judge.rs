@@ -42,6 +42,11 @@ impl Judge {
         })
     }
 
+    /// Continues with another journal, as after a gap.
+    fn follow(&mut self, reader: Reader) {
+        (self.reader, self.resync) = (reader, Some([self.empty.clone(), self.brake.clone()]));
+    }
+
     /// Reads on, up to the frame `through`. Blocks on the disk.
     pub(super) fn read(&mut self, through: u64) -> Result<()> {
         loop {
@@ -90,20 +95,28 @@ impl Judge {
     }
 }
 
-/// Returns the first disaster in `log` that went on after the time `accepted`.
+/// Returns the first disaster that went on after the time `accepted`, in `log`, or else in a `later` one that follows
+/// it after a gap.
 pub(super) async fn first_hold(
     Log { disk, keys, .. }: Log,
+    later: Option<Log>,
     source: Arc<dyn Settings>,
     threshold: Threshold,
     accepted: Option<Timestamp>,
 ) -> Result<Option<Hold>> {
     blocking("read the history", move || {
-        if driftless_journal::list(&disk)?.iter().all(|segment| segment.latest <= accepted) {
+        if later.is_none() && driftless_journal::list(&disk)?.iter().all(|segment| segment.latest <= accepted) {
             return Ok(None);
         }
         let through = Reader::settled(&*disk);
         let mut judge = Judge::new(Reader::at_beginning(disk, keys)?, &*source, threshold)?;
-        judge.read(through).map(|()| judge.hold(accepted))
+        judge.read(through)?;
+        if let Some(Log { disk, keys, .. }) = later {
+            let through = Reader::settled(&*disk);
+            judge.follow(Reader::at_beginning(disk, keys)?);
+            judge.read(through)?;
+        }
+        Ok(judge.hold(accepted))
     })
     .await
 }

@@ -58,7 +58,7 @@ fn resumed(local: &Local) -> Option<jiff::Timestamp> {
 pub(super) async fn pending(config: &Config, pipeline: &AnyPipeline, log: &Log) -> Result<Option<Hold>> {
     let Some(threshold) = pipeline.backup.as_ref().and(own_brake(pipeline)) else { return Ok(None) };
     let accepted = resumed(&Local::new(&config.state_dir, &pipeline.name));
-    judge::first_hold(log.clone(), Arc::clone(&pipeline.src), threshold, accepted).await
+    judge::first_hold(log.clone(), None, Arc::clone(&pipeline.src), threshold, accepted).await
 }
 
 /// Accepts all changes so far for the backups that have no replica. Returns the names of their pipelines.

@@ -8,6 +8,7 @@ use driftless_core::model::{Dataset, Hold, Layout};
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::brake::Threshold;
 use driftless_journal::backup::{Download, Origin, Window};
+use jiff::Timestamp;
 
 use super::judge::first_hold;
 use crate::config::Backup;
@@ -32,9 +33,21 @@ pub(crate) async fn download_good(backup: &Backup) -> Result<(Arc<Download>, Opt
     let origin = &download.last.origin;
     let (None, Some((percent, min_items))) = (until, origin.threshold) else { return Ok((download, brake.hold)) };
     // The pipeline has not judged the changes after `accepted`: it had ended, or its replica was away.
-    let (log, threshold) = (Arc::clone(&download).into(), Threshold { percent, min_items });
-    let judged = first_hold(log, source(origin, None)?, threshold, brake.accepted).await?;
-    Ok((download, judged.or(brake.hold)))
+    let (source, threshold) = (source(origin, None)?, Threshold { percent, min_items });
+    // The snapshot may be among them. Only the time before it shows what it lacks.
+    let snapshot = download.last.snapshot.as_ref().filter(|_| download.last.is_shipped()).map(|snapshot| snapshot.time);
+    let accepted = brake.accepted.filter(|accepted| Some(*accepted) < snapshot);
+    let earlier = earlier(backup, accepted).await.unwrap_or_else(|| Arc::clone(&download));
+    let later = accepted.and(earlier.continues).map(|_| Arc::clone(&download).into());
+    let judged = first_hold(Arc::clone(&earlier).into(), later, source, threshold, brake.accepted).await?;
+    let is_earlier = judged.as_ref().is_some_and(|hold| hold.before < snapshot);
+    Ok((if is_earlier { earlier } else { download }, judged.or(brake.hold)))
+}
+
+/// Downloads the series that has the time `accepted`. Without it, the newest snapshot is still better than nothing.
+async fn earlier(backup: &Backup, accepted: Option<Timestamp>) -> Option<Arc<Download>> {
+    let found = download(backup, Window { since: Some(accepted?), until: None }, true).await;
+    found.inspect_err(|error| tracing::warn!(%error, "cannot tell whether the newest snapshot follows a disaster")).ok()
 }
 
 impl From<Arc<Download>> for Log {

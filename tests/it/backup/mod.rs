@@ -8,13 +8,14 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
+use driftless_testkit::etcd::Weather;
 use driftless_testkit::program::{Finished, Running, Site};
 use driftless_testkit::s3::{self, S3};
 use driftless_testkit::teleport::{Item, PgDb, assert_same, now_us};
 use driftless_testkit::until::{PATIENCE, until};
-use driftless_testkit::{etcddb, pg};
-use jiff::Timestamp;
-use serde_json::json;
+use driftless_testkit::{boto, etcddb, pg};
+use jiff::{SignedDuration, Timestamp};
+use serde_json::{Value, json};
 
 use crate::brake::{held, side, user};
 use crate::promote::{assert_says, cluster_items, event, item, receipt};
@@ -212,6 +213,59 @@ fn a_process_that_starts_held_before_a_gap_ships_its_journal() {
     let (before, _running) = (starts(), site.start("run", &[]));
     site.wait("the backup continues", PATIENCE, || starts() > before);
     assert!(!site.done("backup ls", &[])["hold"].is_null());
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_snapshot_that_no_brake_has_judged_does_not_hide_a_disaster() {
+    for name in ["unjudged", "unjudged_gap"] {
+        let sink = Side::dynamo(boto::simulated(&json!({})), name, None);
+        let case = Case::new(name, "sqlite", None, &format!("dst: {}\njournal: {{ snapshot_every: 2s }}", sink.yaml()));
+        let (mut running, site, Side::Sqlite(db)) = (case.start(), &case.site, &case.source) else { unreachable!() };
+        let until_snapshot_after = |time: Timestamp| {
+            let is_later = |one: &Value| one["time"].as_str().unwrap().parse::<Timestamp>().unwrap() > time;
+            let has_one = || site.done("backup ls", &[])["snapshots"].as_array().unwrap().iter().any(is_later);
+            site.wait("the backup has a newer snapshot", PATIENCE, has_one);
+        };
+        let soon = || Timestamp::now() + SignedDuration::from_secs(2);
+        let disaster = || {
+            let good = case.source.dump(now_us());
+            (0..12).for_each(|n| case.source.unset(&user(n)));
+            (good, soon())
+        };
+        site.until_caught_up(PATIENCE);
+        until_snapshot_after(soon());
+        let (good, time) = if name == "unjudged" {
+            sink.way().set(Weather::Cut);
+            case.source.set("/apps/last", "{}");
+            site.wait("the replica is away", PATIENCE, || site.log().contains("did not accept a commit"));
+            until_snapshot_after(soon());
+            assert!(!case.restore(&[]).0.stdout.contains("STOPPING"));
+            disaster()
+        } else {
+            running.kill();
+            let (good, time) = disaster();
+            db.run("delete from events where id < (select max(id) from events)");
+            until("the clock moves on", || Timestamp::now() > time);
+            // Another reader of the journal records the gap, and the replica never gets the record of its hold.
+            let other = format!("name: {name}\nsrc: {}\n{REPLICA}", case.source.yaml());
+            site.configure(&other.replace("{site}", &site.folder().display().to_string()));
+            let (from, other) = (site.log().len(), site.start("run", &[]));
+            site.wait("a snapshot follows the gap", PATIENCE, || site.log()[from..].contains("has a new snapshot"));
+            assert!(other.stop(PATIENCE).success());
+            site.configure(&case.yaml);
+            sink.way().silent_at("deletions");
+            running = site.start("run", &[]);
+            (good, time)
+        };
+        until_snapshot_after(time);
+        running.kill();
+        assert!(site.done("backup ls", &[])["hold"].is_null(), "{name}");
+        let (done, restored) = case.restore(&[]);
+        assert_says(&done, 0, &["STOPPING EARLY", "items in users"]);
+        assert_same(&good, &restored.dump(now_us()));
+        case.source.assert_in(&case.restored(&["--at", "end"]));
+    }
 }
 
 #[test]
