@@ -6,8 +6,8 @@
 //! - A resumed stream may omit deletes, and sends a count instead. If that differs, the listener starts over.
 //! - A scan may copy a document that lives only between two consistent points. The listener then deletes it.
 //!
-//! One lost message would make such an inference delete a living document. Google's emulator does end a round early, or
-//! repeats an old one, if a write meets a new stream. So the caller first checks the *doubts* of a [`Point`].
+//! One lost message would make such an inference delete a living document. Google's emulator does end a round early if
+//! a write meets a new stream. So the caller first checks the *doubts* of a [`Point`].
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -56,7 +56,7 @@ pub(crate) struct Step {
 pub(crate) struct Point {
     pub(crate) time: Micros,
     token: Vec<u8>,
-    /// What a read at `time` must find, by id: nothing if a delete was only inferred, or the update time of a version
+    /// What a read at `time` must find, by id: no row if a delete was only inferred, or the update time of a version
     /// that is older than the one in the index.
     pub(crate) doubts: BTreeMap<String, Option<Micros>>,
 }

@@ -3,7 +3,7 @@
 //! A listener of audit events covers only a *window*: the events of the last hour. An event that is written later than
 //! that after its own time is *late*. Whenever the window moves, a search finds the late events of the last week.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -213,8 +213,15 @@ impl Follower {
                 Outcome::StartOver => return Ok(()),
                 Outcome::Removed(code) => return Err(self.client.fault(ATTEMPT, &Status::new(code.into(), ""))),
                 Outcome::Confirm(point) if Some(point.time) < least => break,
+                Outcome::Confirm(point) if !self.is_true(&point).await? => {
+                    if self.window.is_some() {
+                        // An event may also have left the window, because someone has changed its time.
+                        break;
+                    }
+                    self.listener.lock().forget_token();
+                    return Err(self.client.incomplete());
+                }
                 Outcome::Confirm(point) => {
-                    self.confirm(&point).await?;
                     let (time, step) = (point.time, self.listener.lock().step(point));
                     self.append(step);
                     due = None;
@@ -230,19 +237,25 @@ impl Follower {
         Ok(())
     }
 
-    /// Reads the doubted documents of a point. Fails unless they are as the stream has implied.
-    async fn confirm(&self, point: &Point) -> Result<()> {
-        for doubts in Vec::from_iter(&point.doubts).chunks(DOUBTS_AT_ONCE) {
-            let names = doubts.iter().map(|(id, _)| self.client.name(id)).collect();
+    /// Reads the doubted documents of a point, and returns whether they are as the stream has implied.
+    async fn is_true(&self, point: &Point) -> Result<bool> {
+        for doubts in Vec::from_iter(point.doubts.keys()).chunks(DOUBTS_AT_ONCE) {
+            let names = doubts.iter().map(|id| self.client.name(id)).collect();
             let (documents, _) = self.client.get(names, Some(point.time)).await?;
-            let found: HashMap<_, _> =
-                documents.iter().map(|one| (id_of(&one.name), one.update_time.map(micros))).collect();
-            if doubts.iter().any(|(id, updated)| found.get(id.as_str()).copied().flatten() != **updated) {
-                self.listener.lock().forget_token();
-                return Err(self.client.incomplete());
+            let mut older = doubts.iter().filter(|id| point.doubts[**id].is_some()).count();
+            for document in documents {
+                match point.doubts.get(id_of(&document.name)).copied().flatten() {
+                    Some(updated) if document.update_time.map(micros) == Some(updated) => older -= 1,
+                    // It has lost its key, so the target no longer selects it.
+                    None if self.client.options().contents().row(document).is_none() => {}
+                    _ => return Ok(false),
+                }
+            }
+            if older > 0 {
+                return Ok(false);
             }
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Returns the target of the next stream. For events, also returns the time before which a step is of no use.

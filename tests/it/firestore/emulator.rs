@@ -136,6 +136,19 @@ fn old_forms_are_rewritten_and_strangers_are_counted() {
 
 #[test]
 #[ignore = "make test-long"]
+fn a_document_that_loses_its_key_is_deleted_and_stops_nothing() {
+    let (source, sink) = (Side::firestore(&cluster_items()), Side::firestore(&[]));
+    source.set("/apps/keyless", "{}");
+    let site = site("firestore-keyless", &source, &sink);
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    db(&source).write([(id("/apps/keyless"), Some(json!({"value": bytes("{}")})))]);
+    source.set("/apps/next", "{}");
+    site.wait("only the next item is there", PATIENCE, || db(&sink).read("/apps/").into_keys().eq([id("/apps/next")]));
+}
+
+#[test]
+#[ignore = "make test-long"]
 fn a_step_larger_than_its_room_arrives_and_a_wipe_is_held() {
     let (source, sink) = (Side::firestore(&cluster_items()), Side::firestore(&[]));
     let site = site("firestore-wipe", &source, &sink);
