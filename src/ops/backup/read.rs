@@ -35,7 +35,7 @@ pub(crate) async fn download_good(backup: &Backup) -> Result<(Arc<Download>, Opt
     // The pipeline has not judged the changes after `accepted`: it had ended, or its replica was away.
     let (source, threshold) = (source(origin, None)?, Threshold { percent, min_items });
     // The snapshot may be among them. Only the time before it shows what it lacks.
-    let snapshot = download.last.snapshot.as_ref().filter(|_| download.last.is_shipped()).map(|snapshot| snapshot.time);
+    let snapshot = download.last.snapshot.as_ref().map(|snapshot| snapshot.time);
     let accepted = brake.accepted.filter(|accepted| Some(*accepted) < snapshot);
     let earlier = earlier(backup, accepted).await.unwrap_or_else(|| Arc::clone(&download));
     let later = accepted.and(earlier.continues).map(|_| Arc::clone(&download).into());

@@ -265,6 +265,9 @@ fn a_snapshot_that_no_brake_has_judged_does_not_hide_a_disaster() {
         assert_says(&done, 0, &["STOPPING EARLY", "items in users"]);
         assert_same(&good, &restored.dump(now_us()));
         case.source.assert_in(&case.restored(&["--at", "end"]));
+        sink.way().set(Weather::Fair);
+        site.done("backup", &[]);
+        assert_same(&good, &case.restored(&[]).dump(now_us()));
     }
 }
 

@@ -116,7 +116,7 @@ impl<'r> Search<'r> {
                 self.catalog.damaged.extend(differs.then_some(number));
             }
             let beyond = entry.complete.zip(self.window.until).map(|(complete, until)| complete.duration_since(until));
-            let is_done = entry.is_shipped() && beyond > Some(MARGIN);
+            let is_done = entry.resume.is_some() && beyond > Some(MARGIN);
             self.headers.insert(entry.number, header);
             self.catalog.entries.insert(entry.number, entry);
             if is_done {

@@ -54,11 +54,6 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Whether its series comes from a journal, and not from one reading of a backend.
-    pub fn is_shipped(&self) -> bool {
-        self.resume.is_some()
-    }
-
     /// Returns the latest moment that this entry covers.
     pub(super) fn end(&self) -> Option<Timestamp> {
         self.complete.max(self.latest)

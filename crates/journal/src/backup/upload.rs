@@ -10,17 +10,21 @@ use driftless_core::store::Store;
 use driftless_objects::settings::Location;
 use driftless_objects::store::{Attributes, find};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use super::format::{
-    Entry, OBJECT_BYTES, Origin, SavedFile, SnapshotInfo, Start, entry_name, part_name, snapshot_name,
+    BrakeState, Entry, OBJECT_BYTES, Origin, SavedFile, SnapshotInfo, Start, entry_name, part_name, snapshot_name,
 };
 use super::lines::{Encoder, Items};
 use super::repository::{Logged, OBJECTS, Parts, Repository};
 use super::seal::hash;
 use crate::relay::blocking;
+
+/// LIMIT: for how long after the brake's last judgement a restore compares a snapshot on demand with that moment. Later,
+/// ordinary deletions and rotations would add up to a disaster, and nothing runs that could accept them.
+const JUDGED_FOR: SignedDuration = SignedDuration::from_hours(7 * 24);
 
 /// A writer of a backup.
 pub struct Uploader {
@@ -49,7 +53,10 @@ impl Uploader {
         store.begin().await?;
         let frozen = store.frozen().await?;
         let mut entry = self.new_series();
-        entry.brake.hold.take_if(|_| ends_hold);
+        let is_abandoned = |accepted| time.duration_since(accepted) > JUDGED_FOR;
+        if ends_hold || (entry.brake.hold.is_none() && entry.brake.accepted.is_some_and(is_abandoned)) {
+            entry.brake = BrakeState::default();
+        }
         let mut cluster = None;
         if let (Some(key), Some(table)) = (self.identity_key(), store.tables().await?.first()) {
             cluster = store.get(table, &[key], Batch::unpooled()).await?.rows().find_map(|row| self.cluster_in(row));
