@@ -23,7 +23,8 @@ pub(super) fn text(receipt: &Receipt) -> String {
         (None, false) => "not promoted yet".to_owned(),
     };
     let risk = match (receipt.data_at_risk_seconds, &receipt.last_change) {
-        _ if *source_used && receipt.promoted => "none".to_owned(),
+        _ if *source_used && receipt.promoted && receipt.warnings.is_empty() => "none".to_owned(),
+        _ if *source_used && receipt.promoted => "none, apart from what a warning below names".to_owned(),
         _ if *source_used => "none, if nothing writes any more: the last changes are copied first".to_owned(),
         (Some(seconds), Some(until)) if receipt.data_at_risk_estimated => {
             format!("changes of the last {seconds:.0} s may be missing, since {until}; that is an estimate")

@@ -321,8 +321,9 @@ pub(super) async fn compare(config: &Config, pipeline: &Pipeline) -> Result<Opti
              --repair`"
         )));
     }
+    let advice = "`driftless check` names them; save them before `failback`, which removes them from the source";
     Ok((verified.left_out > 0)
-        .then(|| format!("the replica lacks {} items that its backend cannot hold", verified.left_out)))
+        .then(|| format!("the replica lacks {} items that its backend cannot hold; {advice}", verified.left_out)))
 }
 
 /// Waits until `goal` is reached.
