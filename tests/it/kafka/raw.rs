@@ -66,6 +66,8 @@ fn tables_follow_partial_updates_truncation_and_new_columns() {
     }
 
     source.run("alter table t add note text not null default 'old'; insert into t (note) values ('new')");
+    // A column that comes while another one goes may be a rename, and stops its table.
+    until_equal("select id, note from t order by id");
     source
         .run("alter table t drop raw; create table later (id int primary key); insert into later values (1), (2), (3)");
     until_equal("select id, note, md5(large), (select count(*) from later) from t order by id");
