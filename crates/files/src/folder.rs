@@ -104,10 +104,16 @@ pub(crate) fn list(root: &Path) -> Result<Listing> {
 }
 
 impl LogFile {
-    /// Opens the file for `read`.
+    /// Opens the file for `read`. Fails with a transient error if the file is rewritten meanwhile, because the result
+    /// could mix both versions.
     pub(crate) fn read<T>(&self, root: &Path, read: impl FnOnce(&File) -> io::Result<T>) -> Result<T> {
         let file = Entry::find(root, &self.name).and_then(|entry| entry.open(OFlags::RDONLY));
-        file.and_then(|file| read(&file)).map_err(failed("read", root.join(&self.name)))
+        let read_one_version = |file| {
+            let (before, result) = (fingerprint(&file, self.size)?, read(&file)?);
+            let rewritten = || io::Error::new(ErrorKind::Interrupted, "it was rewritten meanwhile");
+            if fingerprint(&file, self.size)? == before { Ok(result) } else { Err(rewritten()) }
+        };
+        file.and_then(read_one_version).map_err(failed("read", root.join(&self.name)))
     }
 
     /// Returns the lines of the opened `file` after `offset`, up to the listed size. A last line without its end

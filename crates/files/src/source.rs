@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
@@ -134,10 +135,13 @@ impl Follower {
         }
     }
 
+    fn lost(root: &Path, what: &str) -> Error {
+        Error::position_lost(format!("cannot follow the log in {}: {what}", root.display()))
+    }
+
     /// Lists the files, and proves that each series goes on where it was left.
     fn list(&mut self) -> Result<Vec<LogFile>> {
         let root = &self.source.store.root;
-        let lost = |what: String| Error::position_lost(format!("cannot follow the log in {}: {what}", root.display()));
         let files = folder::list(root)?.files;
         if files.iter().all(|file| file.size == 0) && self.read.values().any(|at| at.offset + at.earlier > 0) {
             // The next event may end this, so it must not end the pipeline as an empty source would.
@@ -148,13 +152,13 @@ impl Follower {
             let Some(known) = self.read.get_mut(&partition) else { continue };
             let day = known.day;
             let file = series.iter().find(|file| file.day == day && file.size >= known.offset);
-            let file = file.ok_or_else(|| lost(format!("a file of {day} was cut or removed")))?;
+            let file = file.ok_or_else(|| Self::lost(root, &format!("a file of {day} was cut or removed")))?;
             *known = match file.read(root, |file| Bookmark::new(series, day, file, known.offset))? {
                 now if now.fingerprint != known.fingerprint => {
-                    return Err(lost(format!("{} was rewritten", file.name)));
+                    return Err(Self::lost(root, &format!("{} was rewritten", file.name)));
                 }
                 now if now.earlier > known.earlier || now.modified > known.modified => {
-                    return Err(lost(format!("a file before {} has changed", file.name)));
+                    return Err(Self::lost(root, &format!("a file before {} has changed", file.name)));
                 }
                 now => now,
             };
@@ -166,9 +170,15 @@ impl Follower {
         let (store, known) = (&self.source.store, self.read.get(&batch.partition).copied());
         let (table, now) = (batch.table(&store.table), wall_clock());
         for file in series.iter().filter(|file| known.is_none_or(|known| file.day >= known.day)) {
-            let start = known.filter(|known| known.day == file.day).map_or(0, |known| known.offset);
+            let known = known.filter(|known| known.day == file.day);
             let reached = file.read(&store.root, |opened| {
-                let mut lines = file.lines(opened, start)?;
+                // The proof of `list` is some moments old, and a new bookmark would hide a rewrite for good.
+                if let Some(known) = known
+                    && fingerprint(opened, known.offset)? != known.fingerprint
+                {
+                    return Ok(None);
+                }
+                let mut lines = file.lines(opened, known.map_or(0, |known| known.offset))?;
                 loop {
                     let line = lines.next()?;
                     line.iter()
@@ -178,15 +188,44 @@ impl Follower {
                         batch.resume_at(reached.position());
                     }
                     if line.is_none() || batch.bytes() >= fill_bytes {
-                        return Ok(reached);
+                        return Ok(Some(reached));
                     }
                 }
             })?;
+            let reached = reached.ok_or_else(|| Self::lost(&store.root, &format!("{} was rewritten", file.name)))?;
             self.read.insert(batch.partition.clone(), reached);
             if batch.bytes() >= fill_bytes {
                 break;
             }
         }
         Ok(batch)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use driftless_core::endpoint::Side;
+    use driftless_core::error::Fault;
+
+    use super::*;
+
+    #[test]
+    fn a_file_that_is_rewritten_between_two_steps_is_never_taken_for_read() {
+        let folder = tempfile::tempdir().unwrap();
+        let (root, path) = (folder.path(), folder.path().join("2026-04-01.00:00:00.log"));
+        let source = LogSource { store: LogStore::new(root, Side::Source, root), pause: Duration::ZERO };
+        let mut follower = Follower { source, read: HashMap::new(), sent: Checkpoint::default() };
+        let mut fill_after = |text: &str| {
+            let (files, mut batch) = (follower.list()?, Batch::unpooled());
+            std::fs::write(&path, text).unwrap();
+            batch.begin(&partition(&files[0].series), Position::Start, Steps::Ordinal);
+            follower.fill(&files, batch, usize::MAX).map(|batch| batch.len())
+        };
+        std::fs::write(&path, "one\n").unwrap();
+        assert_eq!(fill_after("one\n").unwrap(), 1);
+        assert_eq!(fill_after("two\n").unwrap_err().fault(), Fault::PositionLost);
+
+        let rewritten = folder::list(root).unwrap().files[0].read(root, |_| std::fs::write(&path, "six\n"));
+        assert_eq!(rewritten.unwrap_err().fault(), Fault::Transient);
     }
 }
