@@ -115,12 +115,14 @@ impl Watch {
         fill(file, &mut header)?;
         let mut signature = Signature { file: FileId::of(&meta), header, index: None, size_and_mtime: None };
         if signature.is_wal() {
-            match fs::metadata(&self.index_path) {
-                Ok(meta) => {
-                    let file = cached_descriptor(&mut self.index, &self.index_path, &meta)?;
+            // The last connection removes the index when it closes, so either of these two steps may miss it.
+            let opened = fs::metadata(&self.index_path)
+                .and_then(|meta| Ok((meta.ino(), cached_descriptor(&mut self.index, &self.index_path, &meta)?)));
+            match opened {
+                Ok((inode, file)) => {
                     let mut index = [0; 96];
                     fill(file, &mut index)?;
-                    signature.index = Some((meta.ino(), index));
+                    signature.index = Some((inode, index));
                 }
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     self.index = None;
@@ -190,4 +192,25 @@ fn fill(file: &File, bytes: &mut [u8]) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wal_index_may_vanish_at_any_moment() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("sqlite.db");
+        fs::write(&path, [2; 100]).unwrap();
+        let index = beside(&path, "-shm");
+        // The last connection to close removes the index.
+        let writer = std::thread::spawn(move || {
+            (0..5_000).try_for_each(|_| File::create(&index).and_then(|_| fs::remove_file(&index)))
+        });
+        while !writer.is_finished() {
+            Watch::new(&path).signature().unwrap();
+        }
+        writer.join().unwrap().unwrap();
+    }
 }
