@@ -3,11 +3,12 @@
 //! `teleport backend clone` mistakes a wrong directory for an empty backend. driftless instead reports an error that
 //! says where the database probably is. Only a destination's file may be missing.
 
-use std::fs;
 use std::path::Path;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use driftless_core::error::{Error, Fault, Result};
-use rusqlite::{Connection, OpenFlags};
+use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use crate::fault::fault;
 use crate::options::{Options, Role};
@@ -81,7 +82,15 @@ pub(crate) fn connect(options: &Options, attempt: &str) -> Result<Connection> {
     let connection = Connection::open_with_flags(uri(&options.file(), "mode=rw"), flags).map_err(failed)?;
     connection.busy_timeout(options.busy_timeout).map_err(failed)?;
     if let Some(journal) = options.journal {
-        connection.pragma_update(None, "journal_mode", journal.sql()).map_err(failed)?;
+        // A change of the mode upgrades a read lock, and for that SQLite ignores the busy timeout.
+        // See <https://www.sqlite.org/c3ref/busy_handler.html>.
+        let begun = Instant::now();
+        while let Err(error) = connection.pragma_update(None, "journal_mode", journal.sql()) {
+            if error.sqlite_error_code() != Some(ErrorCode::DatabaseBusy) || begun.elapsed() >= options.busy_timeout {
+                return Err(failed(error));
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
     }
     connection.pragma_update(None, "synchronous", options.sync.sql()).map_err(failed)?;
     Ok(connection)

@@ -423,6 +423,16 @@ fn commits_to_a_locked_file_fail_temporarily_and_in_order() {
 }
 
 #[test]
+fn a_change_of_the_journal_mode_waits_for_the_lock() {
+    let backend = Lite::teleport("delete");
+    let busy_timeout = Duration::from_millis(300);
+    let sink = SqliteSink::open(&Options { busy_timeout, journal: Some(Journal::Wal), ..backend.options() }).unwrap();
+    let (_lock, begun) = (Locked::by_another_process(&backend.file(), "begin immediate"), std::time::Instant::now());
+    let error = runtime().block_on(sink.claim(&claim_of("s", 0, 1, None))).map(drop).unwrap_err();
+    assert!(error.fault() == Fault::Transient && begun.elapsed() >= busy_timeout, "{error}");
+}
+
+#[test]
 fn a_half_written_commit_is_rolled_back_only_in_a_destination() {
     let backend = Lite::teleport("delete");
     backend.sql("insert into kv (key, modified, value) values ('/stays', 1, 'v');");
