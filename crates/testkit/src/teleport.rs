@@ -313,11 +313,19 @@ impl SqliteDb {
         feed(command, sql);
     }
 
+    /// A `sqlite3` that creates no database and changes no row. It is not `-readonly`, because it must roll back the
+    /// commit of a killed writer, as Teleport would: <https://www.sqlite.org/lockingv3.html#hot_journals>.
+    fn reader(&self, separator: &str, sql: &str) -> Command {
+        assert!(self.file().is_file(), "{} is missing", self.file().display());
+        let mut command = Command::new("sqlite3");
+        command.args(["-batch", "-bail", "-separator", separator, "-cmd", ".timeout 60000"]);
+        command.arg(self.file()).args(["pragma query_only = on", sql]);
+        command
+    }
+
     /// The unaligned result of a query.
     pub fn query(&self, sql: &str) -> String {
-        let mut command = Command::new("sqlite3");
-        command.args(["-batch", "-bail", "-readonly", "-cmd", ".timeout 60000"]).arg(self.file()).arg(sql);
-        lines(command, |line| Some(line.to_owned())).join("\n")
+        lines(self.reader("|", sql), |line| Some(line.to_owned())).join("\n")
     }
 
     /// Puts an item as Teleport does: the row and its event in one transaction.
@@ -334,13 +342,8 @@ impl SqliteDb {
 
     /// All items in canonical lines, sorted, read by `sqlite3`.
     pub fn dump(&self, now_us: i128) -> Vec<String> {
-        let mut command = Command::new("sqlite3");
         let sql = "select hex(key), hex(value), typeof(expires), coalesce(expires, ''), revision from kv";
-        command
-            .args(["-batch", "-bail", "-readonly", "-separator", " ", "-cmd", ".timeout 60000"])
-            .arg(self.file())
-            .arg(sql);
-        let mut all = lines(command, |line| {
+        let mut all = lines(self.reader(" ", sql), |line| {
             let (key, rest) = line.split_once(' ').unwrap();
             let (value, rest) = rest.split_once(' ').unwrap();
             let (storage, rest) = rest.split_once(' ').unwrap();

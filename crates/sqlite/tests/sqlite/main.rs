@@ -15,7 +15,7 @@ use driftless_core::model::{
 use driftless_core::sink::Sink;
 use driftless_core::store::{Range, Store};
 use driftless_sqlite::{Journal, Options, Role, SqliteSink, SqliteSource, SqliteStore, body};
-use driftless_testkit::sqlite::Locked;
+use driftless_testkit::sqlite::{Locked, leave_hot_journal};
 use driftless_testkit::timing::timing;
 
 /// Teleport's schema, as one of its releases creates it, written down independently of our code.
@@ -436,14 +436,7 @@ fn a_change_of_the_journal_mode_waits_for_the_lock() {
 fn a_half_written_commit_is_rolled_back_only_in_a_destination() {
     let backend = Lite::teleport("delete");
     backend.sql("insert into kv (key, modified, value) values ('/stays', 1, 'v');");
-    // The transaction has more pages than the cache holds, so SQLite writes some to the file before the commit. Only
-    // the journal that is left can undo that.
-    let half = "pragma cache_size=2; pragma cache_spill=1; begin immediate;
-        with recursive n(i) as (select 1 union all select i + 1 from n where i < 2000)
-        insert into kv (key, modified, value) select '/half/' || i, 1, randomblob(500) from n";
-    drop(Locked::by_another_process(&backend.file(), half));
-    let journal = backend.dir.join("sqlite.db-journal");
-    assert!(journal.metadata().unwrap().len() > 0, "SQLite must leave a journal");
+    leave_hot_journal(&backend.file());
     let before = listing(&backend.dir);
     let error = runtime().block_on(backend.store().ranges(1)).unwrap_err();
     assert_eq!(error.fault(), Fault::Transient, "{error}");
