@@ -42,6 +42,8 @@ sed -nE 's/^test (.*) \.\.\. .* <([0-9.]+)s>$/\2 \1/p' "$log" | sort -rn |
   awk 'NR <= 10 { printf "%8.1f s  %s\n", $1, $2 }'
 if [ "$status" -ne 0 ]; then
   echo "what failed:"
+  # The reasons are thousands of lines up, and a CI service may keep only the end of a log.
+  grep -E -A6 "^thread '.*panicked at " "$log" | cut -c1-400 | tail -n 40 || true
   grep -E '^test .* \.\.\. FAILED' "$log" || true
 fi
 echo "servers and build: $built s; tests: $((SECONDS - built)) s"
