@@ -274,6 +274,21 @@ fn summaries_follow_teleports_rule_through_s3_and_folders() {
 }
 
 #[test]
+fn a_whole_summary_wins_over_a_truncated_one_whichever_is_newer() {
+    let dir = tempfile::tempdir().unwrap();
+    let (from, to, name) = (dir.path().join("from"), dir.path().join("to"), "a.summary.json");
+    let site = site("truncated", &pipeline("recordings", &uri(&from), &uri(&to)), &[]);
+    let whole = r#"{"state": "SUMMARY_STATE_SUCCESS"}"#;
+    for (older, newer, left_out) in [(&to, &from, 1), (&from, &to, 0)] {
+        write(&older.join(name), whole.as_bytes());
+        fs::File::open(older.join(name)).unwrap().set_modified(SystemTime::now() - Duration::from_secs(600)).unwrap();
+        write(&newer.join(name), &whole.as_bytes()[..20]);
+        assert_eq!(site.done("clone", &[])["skipped_unstorable"], left_out);
+        assert_eq!(text(&to.join(name)), whole);
+    }
+}
+
+#[test]
 fn an_abandoned_upload_hides_no_recording() {
     let dir = tempfile::tempdir().unwrap();
     let (from, to) = (dir.path().join("from"), dir.path().join("to"));

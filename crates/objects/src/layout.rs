@@ -55,6 +55,12 @@ impl Layout {
         self == Self::Recordings && name.ends_with(SUMMARY)
     }
 
+    /// Returns whether the object `name` visibly lacks its end: it is empty, or a summary whose JSON breaks off.
+    pub(crate) fn is_truncated(self, name: &str, bytes: &[u8]) -> bool {
+        let breaks_off = || serde_json::from_slice::<serde::de::IgnoredAny>(bytes).is_err_and(|error| error.is_eof());
+        bytes.is_empty() || self.is_summary(name) && breaks_off()
+    }
+
     /// Returns the *group* of `name`: `<session>.` for recordings, otherwise the whole name. All stores list groups in
     /// the same order. The order within a group can differ. For example, Azure stores a recording without `.tar`, and
     /// so lists it before the session's other files.

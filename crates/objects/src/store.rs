@@ -50,7 +50,7 @@ pub enum Obstacle {
     Unfinished,
     /// It was overwritten, and one of the two stores counts only the first version.
     Overwritten,
-    /// Its copy was written later, or it is empty and its copy is not.
+    /// Its copy was written later, or it is truncated and its copy is not.
     Superseded,
     /// The source does not let driftless read it.
     Denied,
@@ -66,7 +66,7 @@ impl std::fmt::Display for Obstacle {
             Self::Conflict => "the destination cannot have a file and a folder of one name",
             Self::Unfinished => "Teleport has not finished assembling them from their parts in `multi`",
             Self::Overwritten => "the replica has another version, and a bucket counts only the first",
-            Self::Superseded => "they are empty, or older than the versions in the replica",
+            Self::Superseded => "they are truncated, or the replica has other versions that were written there later",
             Self::Denied => "driftless may not read them",
         })
     }
