@@ -20,7 +20,7 @@ use serde_json::json;
 
 use crate::cli::watch::{Screen, cut};
 use crate::ops::outcome::{CheckResult, Copied, Dropped, Policy, Verified};
-use crate::ops::view::{State, View, Views};
+use crate::ops::view::{LEFT_OUT, State, View, Views};
 
 /// Prints results as text or as JSON.
 #[derive(Clone, Copy, Debug)]
@@ -204,14 +204,12 @@ pub(super) fn table(views: &[View]) -> String {
     let room = views.iter().map(|view| view.name.len()).max().unwrap_or(0).saturating_sub(excess);
     let mut out = columns(head, rows.map(|[name, state, is, lag, behind]| [cut(&name, room), state, is, lag, behind]));
     for view in views {
-        let why = "because the destination cannot hold their items; `driftless check` names such items";
         let all = [
             Some(sentence(view)).filter(|said| !said.is_empty()),
             view.unfit.as_ref().map(|why| format!("no failover is possible: {why}")),
             view.feed.map(|feed| feed.to_string()),
             view.backup.as_ref().map(backup_sentence),
-            (view.left_out > 0 && view.objects.is_none())
-                .then(|| format!("{} changes were left out, {why}", number(view.left_out))),
+            (view.left_out > 0 && view.objects.is_none()).then(|| format!("{} {LEFT_OUT}", number(view.left_out))),
             view.host.as_ref().map(|host| format!("runs on {host}")),
         ];
         let warnings = view

@@ -14,6 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::ops::reasons::Reasons;
 
+/// Follows the number in [`View::left_out`].
+pub(crate) const LEFT_OUT: &str =
+    "changes were left out since the start, because the destination cannot hold them; the log of `run` says why";
+
 /// The state of a pipeline. It has one name in `status`, on the page, in logs and in metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -175,6 +175,8 @@ fn events_that_dynamodb_cannot_hold_are_counted_and_a_gap_loses_none() {
     source.delete(APP.0);
     source.sql("insert into audit_version values (2); update events set creation_time = creation_time");
     assert!(site.until_caught_up(PATIENCE)["left_out"].as_u64() >= Some(4));
+    let receipt = site.done("promote", &["--dry-run"]).to_string();
+    assert!(receipt.contains("changes were left out"), "{receipt}");
     running.kill();
     site.wait("the slot is dropped", PATIENCE, || site.run("drop-slot", &[]).code == Some(0));
     source.emit(&events(30..40));

@@ -35,7 +35,7 @@ use crate::ops::promote::seal::{drop_slot, release, seal};
 use crate::ops::reasons::Reasons;
 use crate::ops::route::Route;
 use crate::ops::status::Seen;
-use crate::ops::view::{State, View, was_consistent};
+use crate::ops::view::{LEFT_OUT, State, View, was_consistent};
 use crate::ops::{direction, owner, shared, standby, status, watch};
 
 pub(crate) mod catch_up;
@@ -284,6 +284,10 @@ impl Observed {
                 "the process that runs the pipeline does not answer; if it is frozen, end it first: `fuser -k {}`",
                 route.local.file("owner").display()
             ));
+        }
+        // Otherwise the comparison counts them.
+        if view.left_out > 0 && (is_lost || route.pipeline.is_audit()) {
+            receipt.warn(format!("{} {LEFT_OUT}", view.left_out));
         }
         match &seen.record {
             // A rewind makes the replica complete. But only the record shows that the destination is this pipeline's.
