@@ -113,11 +113,11 @@ impl Inspect for Prefix {
             let source =
                 source.map_or_else(|| "an unknown one (add it to the number below)".into(), |at| at.to_string());
             Ok(Some(format!(
-                "the destination is at revision {newest} and the source at {source}, so a client that keeps running would \
-                 miss changes. Stop driftless, run `etcdctl snapshot save replica.db` at the destination, and start each \
-                 of its members from `etcdutl snapshot restore replica.db --bump-revision {} --mark-compacted --data-dir \
-                 NEW`, with its own --name, --initial-cluster and --initial-advertise-peer-urls. Then promote again. \
-                 This is needless only if you restart every client",
+                "the destination is at revision {newest} and the source at {source} or later, so a client that keeps \
+                 running may miss changes. Stop driftless, run `etcdctl snapshot save replica.db` at the destination, \
+                 and start each of its members from `etcdutl snapshot restore replica.db --bump-revision {} \
+                 --mark-compacted --data-dir NEW`, with its own --name, --initial-cluster and \
+                 --initial-advertise-peer-urls. Then promote again. This is needless only if you restart every client",
                 last.saturating_add(BUMP)
             )))
         })
