@@ -9,10 +9,12 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Table;
+use futures_util::future::try_join_all;
 use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 
-use crate::conn::translate;
+use crate::conn::{Query as _, translate};
 use crate::name::TableName;
 
 /// Name of the virtual table of sequences. The `!` marks a virtual table, see [`Table::is_pseudo`].
@@ -27,22 +29,22 @@ pub(crate) fn table() -> Arc<Table> {
 pub(crate) struct SequenceState {
     /// Name of the sequence.
     pub name: TableName,
-    /// The last value that the sequence returned; `None` if it has returned none.
+    /// The value before the one that the sequence returns next; `None` if that is the first of its range.
     pub last: Option<i64>,
     /// The sequence's `INCREMENT`.
     pub increment: i64,
 }
 
 impl SequenceState {
-    /// Returns the body of this sequence's row at a destination: last value and increment. `None` if the sequence has
-    /// returned no value.
+    /// Returns the body of this sequence's row at a destination: last value and increment. `None` without a last
+    /// value.
     pub(crate) fn body(&self) -> Option<String> {
         self.last.map(|last| format!("{last} {}", self.increment))
     }
 }
 
-/// Reads the state of the sequences `names` in one statement. Leaves out sequences that do not exist or that the role
-/// may not read.
+/// Reads the state of the sequences `names` in at most two round trips. Leaves out sequences that do not exist or that
+/// the role may not read.
 pub(crate) async fn read_states(client: &Client, names: &[TableName]) -> Result<Vec<SequenceState>> {
     const SQL: &str = "select s, t, pg_catalog.pg_sequence_last_value(o), i from (
           select u.s, u.t, c.oid::pg_catalog.regclass as o, q.seqincrement as i
@@ -54,13 +56,34 @@ pub(crate) async fn read_states(client: &Client, names: &[TableName]) -> Result<
     let (schemas, all): (Vec<&str>, Vec<&str>) = names.iter().map(|name| (&*name.schema, &*name.name)).unzip();
     let read = async {
         let rows = client.query_typed(SQL, &[(&schemas, Type::TEXT_ARRAY), (&all, Type::TEXT_ARRAY)]).await?;
-        let one = |row: &tokio_postgres::Row| {
+        let one = |row: tokio_postgres::Row| async move {
             let name = TableName { schema: row.try_get(0)?, name: row.try_get(1)? };
-            Ok(SequenceState { name, last: row.try_get(2)?, increment: row.try_get(3)? })
+            let last = match row.try_get(2)? {
+                None => before_next(client, &name).await?,
+                last => last,
+            };
+            Ok(SequenceState { name, last, increment: row.try_get(3)? })
         };
-        rows.iter().map(one).collect::<Result<_, tokio_postgres::Error>>()
+        try_join_all(rows.into_iter().map(one)).await
     };
     read.await.map_err(|error| translate(&error, "read the values of sequences"))
+}
+
+/// Reads [`SequenceState::last`] from the sequence itself. After `RESTART` or `setval(…, false)`,
+/// `pg_sequence_last_value` is as null as for a new sequence.
+async fn before_next(client: &Client, name: &TableName) -> Result<Option<i64>, tokio_postgres::Error> {
+    let sql = format!(
+        "select v::int8 from {name} s join pg_catalog.pg_sequence on seqrelid = s.tableoid, \
+            lateral (select last_value::numeric - case when is_called then 0 else seqincrement end) l(v) \
+         where v between seqmin and seqmax"
+    );
+    match client.values(&sql, &[]).await {
+        // It was just dropped, or it is unlogged and the server is a standby.
+        Err(error) if matches!(error.code(), Some(&SqlState::UNDEFINED_TABLE | &SqlState::FEATURE_NOT_SUPPORTED)) => {
+            Ok(None)
+        }
+        found => Ok(found?.pop()),
+    }
 }
 
 /// Whether the destination's sequence has reached or passed the source's value. Also true if the destination lacks the

@@ -77,6 +77,23 @@ fn the_application_can_write_at_once_after_a_cutover() {
 
 #[test]
 #[ignore = "make test-long"]
+fn a_sequence_that_was_set_and_not_used_since_repeats_no_value() {
+    let (source, sink, site) = route("restarted");
+    source.run(
+        "create table t (id serial primary key); insert into t select generate_series(1, 500);
+         create sequence down increment -5; create sequence used; create sequence unused;
+         select setval('t_id_seq', 501, false), nextval('used')",
+    );
+    let _program = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    source.run("alter sequence used restart 1000; alter sequence down restart -1000");
+    site.done("promote", &[]);
+    let next = "select nextval('t_id_seq') > 500, nextval('used') >= 1000, nextval('down') <= -1000, nextval('unused')";
+    assert_eq!(sink.run(next), "t|t|t|1");
+}
+
+#[test]
+#[ignore = "make test-long"]
 fn additions_are_followed_and_other_migrations_come_with_their_statements() {
     let route @ (source, sink, site) = &shop("migrated");
     source.run(

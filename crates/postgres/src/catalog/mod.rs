@@ -214,10 +214,8 @@ pub struct SequenceValue {
     pub min: i64,
     /// Greatest value (`MAXVALUE`).
     pub max: i64,
-    /// The last value that the sequence returned, or the first one that it will return.
-    pub last_value: i64,
-    /// Whether the sequence has returned `last_value`.
-    pub is_called: bool,
+    /// The value before the one that the sequence returns next; `None` if that is the first of its range.
+    pub last: Option<i64>,
 }
 
 /// The sequences that were found: those that this role may read, and the others.
@@ -254,8 +252,7 @@ pub async fn sequences(client: &Client, tables: &[u32], patterns: &[Pattern]) ->
             increment: sequence.increment,
             min: sequence.min,
             max: sequence.max,
-            last_value: now.last.unwrap_or(sequence.start),
-            is_called: now.last.is_some(),
+            last: now.last,
         });
     }
     Ok(found)

@@ -310,15 +310,18 @@ impl Schema {
         dumps.source.restore(&self.sink.0, &due, options).await.map(Some)
     }
 
-    /// Sets the sequences that were created after their last use at the source.
-    pub(crate) async fn set_new_sequences(&self, session: &Session, shapes: &[Arc<Shape>]) -> Result<()> {
+    /// Sets the sequences that are behind the source's. The stream sends a value only once, and only when the source's
+    /// log grows.
+    pub(crate) async fn advance_sequences(&self, session: &Session, shapes: &[Arc<Shape>]) -> Result<()> {
         let (source, oids) = (self.source.0.borrow().await?, shapes.iter().map(|shape| shape.oid).collect::<Vec<_>>());
         let all = catalog::sequences(&source, &oids, &self.patterns).await.inspect(|_| source.give_back())?.values;
-        let called = all.iter().filter(|one| one.is_called);
-        let (names, values): (Vec<_>, Vec<_>) =
-            called.map(|one| (TableName::new(&one.schema, &one.name).to_string(), one.last_value.to_string())).unzip();
-        let sql = "select setval(s, v::int8) from unnest($1, $2) u(name, v), to_regclass(name) s \
-            where case when has_sequence_privilege(s, 'update') then pg_sequence_last_value(s) is null end";
+        let (names, values): (Vec<_>, Vec<_>) = all
+            .iter()
+            .filter_map(|one| Some((TableName::new(&one.schema, &one.name).to_string(), one.last?.to_string())))
+            .unzip();
+        let sql = "select setval(s, v::int8) from unnest($1, $2) u(name, v), to_regclass(name) s, pg_sequence \
+            where seqrelid = s and v::int8 between seqmin and seqmax and case when has_sequence_privilege(s, 'update') \
+                then (v::numeric - pg_sequence_last_value(s)) * seqincrement > 0 is not false end";
         session.client.rows(sql, &[&names, &values]).await.map(drop).map_err(failed)
     }
 

@@ -64,7 +64,7 @@ pub(crate) async fn align(destination: &Destination, tables: &[Arc<Table>], how:
             restored = schema.restore(&session, &shapes, stage).await;
         }
         note(restored.map(|refused| refused.is_some()))?;
-        schema.set_new_sequences(&session, &shapes).await?;
+        schema.advance_sequences(&session, &shapes).await?;
     }
     found.extend(schema.differences(&session, &shapes, stage, how != Alignment::DryRun).await?);
     Ok(found)

@@ -119,7 +119,7 @@ pub(super) async fn prepare(destination: &Destination, tables: &[Arc<Table>], ne
         }
         if is_any_missing {
             // The stream sends each value once, and may have done so before its sequence existed here.
-            Box::pin(schema.set_new_sequences(&session, &shapes)).await?;
+            Box::pin(schema.advance_sequences(&session, &shapes)).await?;
         }
         return if load || (!is_any_missing && next == Next::Stream) {
             Ok(())

@@ -35,8 +35,8 @@ impl PgStore {
         };
         let lease = self.sessions.take().await?;
         let found = catalog::sequences(lease.client(), &tables, patterns).await?;
-        let called = found.values.into_iter().filter(|value| value.is_called);
-        let mut rows: Vec<_> = called.map(|one| (name::text(&one.schema, &one.name), one.last_value)).collect();
+        let mut rows: Vec<_> =
+            found.values.iter().filter_map(|one| Some((name::text(&one.schema, &one.name), one.last?))).collect();
         rows.sort_unstable();
         rows.dedup_by(|one, other| one.0 == other.0);
         let table = batch.table(&sequence::table());

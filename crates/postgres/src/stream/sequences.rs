@@ -166,19 +166,15 @@ struct LastValues(HashMap<String, i64>);
 
 impl LastValues {
     /// Returns the value for the sink's sequence: the source's `value` plus a margin. Returns `None` if the source's
-    /// sequence was never used, because both sequences are then at their start.
+    /// sequence is at the start of its range, because the sink's cannot be behind then.
     fn ahead(&mut self, value: &SequenceValue) -> Option<Reading> {
-        if !value.is_called {
-            return None;
-        }
+        let last = value.last?;
         let name = name::text(&value.schema, &value.name);
-        let before = self.0.insert(name.clone(), value.last_value).unwrap_or(value.last_value);
-        let (least, much) = (
-            value.increment.saturating_mul(MIN_STEPS),
-            value.last_value.saturating_sub(before).saturating_mul(MARGIN_INTERVALS),
-        );
+        let before = self.0.insert(name.clone(), last).unwrap_or(last);
+        let (least, much) =
+            (value.increment.saturating_mul(MIN_STEPS), last.saturating_sub(before).saturating_mul(MARGIN_INTERVALS));
         let margin = if value.increment < 0 { least.min(much) } else { least.max(much) };
-        let ahead = value.last_value.saturating_add(margin).clamp(value.min, value.max.max(value.min));
+        let ahead = last.saturating_add(margin).clamp(value.min, value.max.max(value.min));
         Some(Reading { name, ahead, increment: value.increment })
     }
 }
@@ -189,7 +185,7 @@ mod tests {
 
     fn value(last_value: i64, increment: i64, is_called: bool) -> SequenceValue {
         let (schema, name) = ("public".to_owned(), "s".to_owned());
-        SequenceValue { schema, name, increment, min: -1000, max: 1000, last_value, is_called }
+        SequenceValue { schema, name, increment, min: -1000, max: 1000, last: is_called.then_some(last_value) }
     }
 
     #[test]

@@ -338,8 +338,8 @@ async fn sequences_are_read_as_far_as_the_role_may() {
     let client = connect(source, &from).await;
     let found = catalog::sequences(&client, &tables, &[]).await.unwrap();
     let values = found.values;
-    let read: Vec<_> = values.iter().map(|v| format!("{} {} {}", v.name, v.last_value, v.is_called)).collect();
-    assert_eq!(read, ["a_id_seq 12 true", "a_i_seq 12 true", "shared -34 true", "b_id_seq 1 false"]);
+    let read: Vec<_> = values.iter().map(|v| (&*v.name, v.last)).collect();
+    assert_eq!(read, [("a_id_seq", Some(12)), ("a_i_seq", Some(12)), ("shared", Some(-34)), ("b_id_seq", None)]);
     assert!(found.refused.is_empty());
     // A role with permissions on some sequences gets their values, and the names of the others.
     let role = format!("{from}_reader");
