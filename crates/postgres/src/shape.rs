@@ -136,6 +136,9 @@ pub struct Column {
     /// The type's send function, qualified and quoted. It returns the binary form. Not serialized.
     #[serde(skip)]
     pub send: Option<String>,
+    /// The type's equality operator, as `operator(x.=)`; `None` for the built-in `=`. Not serialized.
+    #[serde(skip)]
+    pub equality: Option<String>,
     /// For a domain, its base type, qualified and quoted. Not serialized.
     #[serde(skip)]
     pub domain_over: Option<String>,

@@ -166,6 +166,25 @@ fn a_key_may_be_a_domain_over_an_enum() {
 }
 
 #[test]
+#[ignore = "make test-long"]
+fn the_operators_of_a_key_may_be_outside_the_search_path() {
+    let route @ (source, sink, site) = &route("operators");
+    source.run(
+        "create schema x; create extension ltree schema x; create extension citext schema x; create domain d as x.ltree;
+         create table t (a x.ltree, b d, c x.citext, u x.ltree unique, n int, primary key (a, b, c));
+         insert into t select 'a', 'b', 'c' || n, n::text::x.ltree, n from generate_series(1, 3) n",
+    );
+    let program = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    source.run("delete from t where n = 1; update t set c = 'C2' where n = 2");
+    until_alike(route, "select * from t order by n");
+    assert!(program.stop(PATIENCE).success());
+    sink.run("update t set u = null; update t set u = (5 - n)::text::x.ltree");
+    site.done("verify", &["--repair"]);
+    until_alike(route, "select * from t order by n");
+}
+
+#[test]
 fn a_superuser_is_warned_of_and_the_log_of_raw_tables_stays_on() {
     let (source, _sink, site) = route("harmless");
     source.run(

@@ -27,6 +27,23 @@ use crate::options::Options;
 use crate::shape::Shape;
 use crate::{kvrow, sequence};
 
+/// Expands to SQL that names the equality of the B-tree operator class `oc` for which `$condition` holds, or is null if
+/// a plain `=` finds it. An extension's operator may be outside the search path.
+/// See <https://www.postgresql.org/docs/current/xindex.html#XINDEX-STRATEGIES>.
+macro_rules! equality {
+    ($condition:literal) => {
+        concat!(
+            "(select format('operator(%s.%s)', oprnamespace::regnamespace, oprname) from pg_opclass oc \
+             join pg_amop on (amopfamily, amoplefttype, amoprighttype, amopstrategy) = (opcfamily, opcintype, opcintype, 3) \
+             join pg_operator op on op.oid = amopopr and oprnamespace <> 'pg_catalog'::regnamespace \
+             where opcmethod = (select oid from pg_am where amname = 'btree') and ",
+            $condition,
+            ")"
+        )
+    };
+}
+pub(crate) use equality;
+
 /// Which tables of a database driftless replicates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scope {

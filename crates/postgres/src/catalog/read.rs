@@ -352,6 +352,7 @@ impl Parts {
             sendable: base.send.is_some(),
             output: base.output.clone(),
             send: base.send.clone(),
+            equality: base.equality.clone(),
             domain_over: (base_oid != type_oid).then(|| base.sql.clone()),
             category: base.category,
             base_oid,

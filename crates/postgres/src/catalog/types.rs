@@ -15,7 +15,8 @@ const MAX_DEPTH: usize = 32;
 /// The `reg*` types, such as `regclass`, whose values are object ids.
 const NAMES_BY_OID: [u32; 11] = [24, 2202, 2203, 2204, 2205, 2206, 3734, 3769, 4089, 4096, 4191];
 
-const SQL: &str = "
+const SQL: &str = concat!(
+    "
 select t.oid, n.nspname::text, t.typname::text, t.typtype::text, t.typcategory::text, t.typelem, t.typbasetype,
   quote_ident(n.nspname) || '.' || quote_ident(t.typname), quote_ident(fn.nspname) || '.' || quote_ident(f.proname),
   coalesce((select r.rngsubtype from pg_range r where r.rngtypid = t.oid
@@ -35,12 +36,15 @@ select t.oid, n.nspname::text, t.typname::text, t.typtype::text, t.typcategory::
       then quote_ident(an.nspname) || '.' || quote_ident(ac.collname) end
     from pg_attribute a join pg_type ft on ft.oid = a.atttypid
       left join pg_collation ac on ac.oid = a.attcollation left join pg_namespace an on an.oid = ac.collnamespace
-    where a.attrelid = t.typrelid and a.attnum > 0 and not a.attisdropped order by a.attnum)
+    where a.attrelid = t.typrelid and a.attnum > 0 and not a.attisdropped order by a.attnum),",
+    super::equality!("opcdefault and opcintype = t.oid"),
+    "
 from pg_type t
   join pg_namespace n on n.oid = t.typnamespace
   join pg_proc f on f.oid = t.typoutput
   join pg_namespace fn on fn.oid = f.pronamespace
-where t.oid = any($2 || array(select atttypid from pg_attribute where attrelid = any($1) and attnum > 0))";
+where t.oid = any($2 || array(select atttypid from pg_attribute where attrelid = any($1) and attnum > 0))"
+);
 
 /// A type, as the catalog describes it.
 #[derive(Clone, Debug, Default)]
@@ -60,6 +64,8 @@ pub(crate) struct Type {
     pub output: String,
     /// The function that returns the binary form, if there is one.
     pub send: Option<String>,
+    /// The equality operator, unless it is the built-in `=`.
+    pub equality: Option<String>,
     /// The subtype of a range or multirange.
     pub subtype: u32,
     pub fields: Vec<u32>,
@@ -158,6 +164,7 @@ fn of_row(row: &tokio_postgres::Row) -> Result<Type> {
         sql: get(row, 7)?,
         output: get(row, 8)?,
         send: get(row, 17)?,
+        equality: get(row, 19)?,
         subtype: get(row, 9)?,
         fields: get(row, 14)?,
         array: get(row, 16)?,

@@ -168,7 +168,8 @@ impl Plan {
             let base = column.domain_over.as_ref().map(|base| format!("::{base}")).unwrap_or_default();
             parameters.push(format!("pg_catalog.unnest(${})", index + 1));
             names.push(format!("driftless_{index}"));
-            conditions.push(format!("{} = driftless_{index}{cast}{base}", column.plain()));
+            let equality = column.equality.as_deref().unwrap_or("=");
+            conditions.push(format!("{} {equality} driftless_{index}{cast}{base}", column.plain()));
             types.push(array_type(column));
         }
         let found = format!(

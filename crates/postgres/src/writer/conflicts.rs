@@ -23,6 +23,7 @@ use super::session::get;
 use super::sort::{Group, Sorted};
 use super::sql;
 use super::target::Binding;
+use crate::catalog::equality;
 use crate::conn::Query as _;
 use crate::rowcodec::{Columns, Value, push_bytes};
 use crate::shape::Shape;
@@ -50,12 +51,14 @@ struct Pair {
     values: Vec<Option<Vec<u8>>>,
 }
 
-const CONSTRAINTS: &str = "\
+const CONSTRAINTS: &str = concat!(
+    "\
     select c.relname::text, array(select pg_get_indexdef(i.indexrelid, k, false) from generate_series(1, i.indnkeyatts) k order by k), \
         array(select coalesce((select format('operator(%I.%s)', n.nspname, o.oprname) \
               from pg_operator o join pg_namespace n on n.oid = o.oprnamespace where o.oid = x.conexclop[k]), \
-            case when to_jsonb(i)->>'indnullsnotdistinct' = 'true' then 'is not distinct from' else '=' end) \
-          from generate_series(1, i.indnkeyatts) k order by k), \
+            case when to_jsonb(i)->>'indnullsnotdistinct' = 'true' then 'is not distinct from' end, ",
+    equality!("oc.oid = i.indclass[k - 1]"),
+    ", '=') from generate_series(1, i.indnkeyatts) k order by k), \
         pg_get_expr(i.indpred, i.indrelid), \
         array(select a.attname::text from pg_attribute a where a.attrelid = i.indrelid and a.attnum > 0 \
           and (a.attnum = any(array(select i.indkey[k - 1] from generate_series(1, i.indnkeyatts) k)) \
@@ -63,7 +66,8 @@ const CONSTRAINTS: &str = "\
               and d.refclassid = 'pg_class'::regclass and d.refobjid = i.indrelid and d.refobjsubid = a.attnum)) \
           order by a.attnum) \
     from pg_index i join pg_class c on c.oid = i.indexrelid left join pg_constraint x on x.conindid = c.oid and x.contype = 'x' \
-    where i.indrelid = $1 and i.indisready and (i.indisunique or i.indisexclusion)";
+    where i.indrelid = $1 and i.indisready and (i.indisunique or i.indisexclusion)"
+);
 
 /// Keys of rows, as the input of a statement.
 struct Keys<'a> {

@@ -25,6 +25,8 @@ pub(crate) struct FeedColumn<'a> {
     pub type_sql: &'a str,
     /// See [`super::target::TargetColumn::to_enum`].
     pub to_enum: &'a str,
+    /// The type's equality operator.
+    pub equality: &'a str,
     /// The form of the values. Text values have type text in the feed; the statement casts them.
     pub form: Form,
 }
@@ -65,7 +67,10 @@ impl Feed<'_> {
     }
 
     fn join(&self, columns: Range<usize>) -> String {
-        let equal = |i: usize| format!("t.{}{2} = {}{2}", self.columns[i].name, self.value(i), self.columns[i].to_enum);
+        let equal = |i: usize| {
+            let FeedColumn { name, to_enum, equality, .. } = self.columns[i];
+            format!("t.{name}{to_enum} {equality} {}{to_enum}", self.value(i))
+        };
         columns.map(equal).collect::<Vec<_>>().join(" and ")
     }
 }
@@ -205,7 +210,7 @@ mod tests {
     use crate::name;
 
     fn feed(temporary: Option<&str>) -> Feed<'_> {
-        let column = |name, type_sql, form| FeedColumn { name, type_sql, to_enum: "", form };
+        let column = |name, type_sql, form| FeedColumn { name, type_sql, to_enum: "", equality: "=", form };
         let columns = vec![column("\"k\"", "bigint", Form::Binary), column("\"v\"", "jsonb", Form::Text)];
         Feed { columns, temporary, constants: &[] }
     }

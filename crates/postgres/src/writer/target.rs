@@ -12,6 +12,7 @@ use super::destination::Destination;
 use super::session::{Session, get};
 use super::sql::{FeedColumn, Form};
 use super::widen;
+use crate::catalog::equality;
 use crate::conn::{Parameters, Query as _, translate};
 use crate::name;
 use crate::name::{qualified, quoted};
@@ -30,6 +31,8 @@ pub(crate) struct TargetColumn {
     pub full_type: String,
     /// For a domain over an enum, the cast without which the server finds no `=` (`::mood`). Otherwise empty.
     pub to_enum: String,
+    /// The type's equality operator.
+    pub equality: String,
     /// OID of the type.
     pub oid: u32,
     /// Whether the values can be sent as an array, because an array type exists. Otherwise rows go through a temporary
@@ -71,16 +74,20 @@ pub(crate) struct Target {
     pub unlogged: bool,
 }
 
-const COLUMNS: &str = "\
+const COLUMNS: &str = concat!(
+    "\
     select a.attname::text, format_type(a.atttypid, -1), format_type(a.atttypid, a.atttypmod), a.atttypid, \
         t.typarray <> 0 and t.typcategory <> 'A', a.attidentity = 'a', \
         a.attnotnull and not a.atthasdef and a.attidentity = '' and a.attgenerated = '', a.attgenerated <> '', a.attnotnull, \
         (select array_to_string(o.attmissingval, '') from pg_attribute o where o.atthasmissing and o.attname = a.attname \
             and o.attrelid = coalesce((select relid::oid from pg_partition_tree(a.attrelid) where isleaf order by 1 limit 1), a.attrelid)), \
-        coalesce((with recursive base(oid) as (select t.typbasetype union select typbasetype from pg_type join base using (oid)) \
-            select '::' || format_type(oid, -1) from base join pg_type e using (oid) where e.typtype = 'e'), '') \
-    from pg_attribute a join pg_type t on t.oid = a.atttypid \
-    where a.attrelid = $1 and a.attnum > 0 and not a.attisdropped order by a.attnum";
+        case when b.typtype = 'e' and b.oid <> t.oid then '::' || format_type(b.oid, -1) else '' end, coalesce(",
+    equality!("opcdefault and opcintype = b.oid"),
+    ", '=') from pg_attribute a join pg_type t on t.oid = a.atttypid, \
+        lateral (with recursive base(oid) as (select t.oid union select typbasetype from pg_type join base using (oid)) \
+            select oid, typtype from base join pg_type using (oid) where typtype <> 'd') b \
+    where a.attrelid = $1 and a.attnum > 0 and not a.attisdropped order by a.attnum"
+);
 
 const TABLE: &str = "\
     select c.oid, c.relkind::text, has_table_privilege(c.oid, 'TRUNCATE') \
@@ -140,6 +147,7 @@ impl Target {
                 not_null: get(&row, 8)?,
                 older: get(&row, 9)?,
                 to_enum: get(&row, 10)?,
+                equality: get(&row, 11)?,
             });
         }
         let (unique, was_empty) = (unique.map_err(broken)?, was_empty.map_err(broken)?);
@@ -299,8 +307,8 @@ impl Binding {
 
     /// Describes column `index` of the source's table as an input column of a statement, with values in `form`.
     pub(crate) fn feed_column(&self, index: usize, form: Form) -> FeedColumn<'_> {
-        let existing = self.column(index);
-        FeedColumn { name: &existing.quoted, type_sql: &existing.type_sql, to_enum: &existing.to_enum, form }
+        let TargetColumn { quoted, type_sql, to_enum, equality, .. } = self.column(index);
+        FeedColumn { name: quoted, type_sql, to_enum, equality, form }
     }
 
     /// Whether array parameters can hold the values of `columns`.

@@ -299,6 +299,7 @@ mod tests {
             type_sql: "integer".into(),
             full_type: "integer".into(),
             to_enum: String::new(),
+            equality: "=".into(),
             oid: 23,
             in_arrays: true,
             always: false,
