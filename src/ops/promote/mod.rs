@@ -257,8 +257,12 @@ impl Observed {
         format!("the replica is not complete: {why}{}", if is_resync { remedy } else { "" })
     }
 
-    /// Adds to `receipt` the stale tables that the promotion cannot resync.
-    fn judge_tables(&self, is_lost: bool, receipt: &mut Receipt) {
+    /// Adds to `receipt` the left-out changes that no comparison will count, and the stale tables that the promotion
+    /// cannot resync.
+    fn judge_omissions(&self, is_lost: bool, receipt: &mut Receipt) {
+        if self.view.left_out > 0 && (is_lost || self.route.pipeline.is_audit()) {
+            receipt.warn(format!("{} {LEFT_OUT}", self.view.left_out));
+        }
         let frontier = self.seen.record.as_ref().map(PipelineRecord::frontier).unwrap_or_default();
         let stopped = self.view.reasons.iter().filter(|why| matches!(why, Reason::StoppedTables(..)));
         let stopped: Reasons = stopped.cloned().collect();
@@ -277,17 +281,13 @@ impl Observed {
 
     /// Adds to `receipt` whether the pipeline has completed the replica. `is_lost` says that its source is not used.
     async fn judge(&self, config: &Config, is_lost: bool, receipt: &mut Receipt) -> Result<()> {
-        self.judge_tables(is_lost, receipt);
+        self.judge_omissions(is_lost, receipt);
         let (Self { route, view, seen }, mut refusals) = (self, Vec::new());
         if view.state == State::Unresponsive {
             receipt.warn(format!(
                 "the process that runs the pipeline does not answer; if it is frozen, end it first: `fuser -k {}`",
                 route.local.file("owner").display()
             ));
-        }
-        // Otherwise the comparison counts them.
-        if view.left_out > 0 && (is_lost || route.pipeline.is_audit()) {
-            receipt.warn(format!("{} {LEFT_OUT}", view.left_out));
         }
         match &seen.record {
             // A rewind makes the replica complete. But only the record shows that the destination is this pipeline's.
