@@ -7,6 +7,9 @@
 //!
 //! `DRIFTLESS_BENCH_ROWS` (default 1 000 000) and `DRIFTLESS_BENCH_REPEAT` (default 3) make it smaller.
 //! `DRIFTLESS_BENCH_ONLY` selects cases by a part of their name.
+//!
+//! `DRIFTLESS_BENCH_BASELINE` is the absolute path of another build of driftless, which then is one more peer. Judge a
+//! change that way: the factors of two separate runs differ by more than most changes cost.
 #![allow(clippy::unwrap_used, missing_docs, dead_code)] // A failing bench panics.
 
 use std::process::{Command, Stdio};
@@ -19,6 +22,17 @@ const PATIENCE: Duration = Duration::from_secs(900);
 
 fn number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
+}
+
+/// The builds of driftless that are measured: a name, and [`Site::program`].
+fn builds() -> impl Iterator<Item = (&'static str, Option<String>)> {
+    let baseline = std::env::var("DRIFTLESS_BENCH_BASELINE").map(|path| ("baseline", Some(path)));
+    [("driftless", None)].into_iter().chain(baseline)
+}
+
+/// Returns an empty list of times for each of the `peers`, and then for each of the [`builds`].
+fn no_results(peers: &[&'static str]) -> Vec<(&'static str, Vec<f64>)> {
+    peers.iter().copied().chain(builds().map(|(name, _)| name)).map(|name| (name, Vec::new())).collect()
 }
 
 struct Servers {
@@ -161,13 +175,8 @@ fn table(name: &str, rows: u64, results: &[(&str, Vec<f64>)]) {
 
 #[allow(clippy::too_many_lines)] // One experiment, told in the order in which it happens.
 fn drain(servers: &Servers, work: &Work, repeat: u64) {
-    let mut results = [
-        ("native", Vec::new()),
-        ("native binary", Vec::new()),
-        ("pg_recvlogical", Vec::new()),
-        ("driftless", Vec::new()),
-    ];
-    let mut written = (0.0, 0.0);
+    let mut results = no_results(&["native", "native binary", "pg_recvlogical"]);
+    let mut written = vec![0.0; results.len()];
     for round in 0..repeat {
         let source = servers.source.database("drain");
         let run = |sql: &str| servers.source.psql(&source, sql);
@@ -181,18 +190,22 @@ fn drain(servers: &Servers, work: &Work, repeat: u64) {
         let native: Vec<String> =
             ["n", "b"].iter().map(|hint| subscriber(servers, &source, work.table, hint)).collect();
         run("select pg_create_logical_replication_slot('raw', 'pgoutput')");
-        let ours = servers.sink.database("drain_ours");
-        let site = site(servers, &source, &ours);
-        let program = site.start("run", &[]);
-        site.until_caught_up(PATIENCE);
-        assert!(program.stop(PATIENCE).success());
+        let replicas: Vec<_> = builds().map(|(_, program)| replica(servers, &source, program)).collect();
+        for (_, site) in &replicas {
+            let program = site.start("run", &[]);
+            site.until_caught_up(PATIENCE);
+            assert!(program.stop(PATIENCE).success());
+        }
         run(&work.sql.replace("{rows}", &work.rows.to_string()).replace("{row}", row));
         let highest = run(&format!("select {key} from {name} order by {key} desc limit 1"));
         run(&format!("update {name} set {last} where {key} = '{highest}'"));
         let last = format!("select from {name} where {key} = '{highest}' and {last}");
-        for place in 0..results.len() {
-            // The first program finds emptier caches and a quieter disk, so each program is first in turn.
-            let peer = (place + round as usize) % results.len();
+        // The first program finds emptier caches and a quieter disk, so each program is first in turn. The builds also
+        // take turns at following the same peer.
+        let mut order: Vec<_> = (0..results.len()).collect();
+        order[3..].rotate_left(round as usize % replicas.len());
+        order.rotate_left(round as usize % results.len());
+        for peer in order {
             servers.settle();
             let time = match peer {
                 0 | 1 => {
@@ -203,18 +216,19 @@ fn drain(servers: &Servers, work: &Work, repeat: u64) {
                     servers.sink.psql(database, &format!("alter subscription {database} enable"));
                     arrived(&servers.sink, database, &last);
                     let time = begun.elapsed();
-                    written.0 = written_rows(&servers.sink, database, name) - before;
+                    written[peer] = written_rows(&servers.sink, database, name) - before;
                     servers.sink.psql(database, &format!("drop subscription {database}"));
                     time
                 }
                 2 => recvlogical(servers, &source),
                 _ => {
-                    let before = written_rows(&servers.sink, &ours, name);
+                    let (ours, site) = &replicas[peer - 3];
+                    let before = written_rows(&servers.sink, ours, name);
                     let begun = Instant::now();
                     let program = site.start("run", &[]);
-                    arrived(&servers.sink, &ours, &last);
+                    arrived(&servers.sink, ours, &last);
                     let time = begun.elapsed();
-                    written.1 = written_rows(&servers.sink, &ours, name) - before;
+                    written[peer] = written_rows(&servers.sink, ours, name) - before;
                     assert!(program.stop(PATIENCE).success());
                     time
                 }
@@ -222,9 +236,11 @@ fn drain(servers: &Servers, work: &Work, repeat: u64) {
             results[peer].1.push(time.as_secs_f64());
         }
         let sum = format!("select count(*), sum(hashtextextended({name}::text, 0)) from {name}");
-        assert_eq!(servers.source.psql(&source, &sum), servers.sink.psql(&ours, &sum));
-        site.done("drop-slot", &[]);
-        for database in native.iter().chain([&ours]) {
+        for (ours, site) in &replicas {
+            assert_eq!(servers.source.psql(&source, &sum), servers.sink.psql(ours, &sum));
+            site.done("drop-slot", &[]);
+        }
+        for database in native.iter().chain(replicas.iter().map(|(ours, _)| ours)) {
             servers.sink.psql("postgres", &format!("drop database {database}"));
         }
         servers.source.psql(&source, "select pg_drop_replication_slot('raw')");
@@ -235,9 +251,9 @@ fn drain(servers: &Servers, work: &Work, repeat: u64) {
         println!(
             "PROVE 3.6 {}: rows written at the sink: native {:.0}, driftless {:.0} ({:.2} of native's)",
             work.name,
-            written.0,
-            written.1,
-            written.1 / written.0
+            written[0],
+            written[3],
+            written[3] / written[0]
         );
     }
 }
@@ -251,16 +267,20 @@ fn written_rows(server: &Pg, database: &str, table: &str) -> f64 {
     server.psql(database, &sql).parse().unwrap()
 }
 
-fn site(servers: &Servers, source: &str, sink: &str) -> Site {
-    Site::new(
+/// Returns a new database, and the site from which a `program` fills it.
+fn replica(servers: &Servers, source: &str, program: Option<String>) -> (String, Site) {
+    let sink = servers.sink.database("ours");
+    let mut site = Site::new(
         "peers",
         &format!(
-            "name: {source}\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
+            "name: {sink}\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
              dst: {{ type: postgresql, conn_string: {:?}, layout: raw }}\nforce: true",
             servers.source.url(source),
-            servers.sink.url(sink)
+            servers.sink.url(&sink)
         ),
-    )
+    );
+    site.program = program;
+    (sink, site)
 }
 
 /// A database with the existing rows and a disabled subscription.
@@ -330,7 +350,7 @@ fn first_copy(servers: &Servers, rows: u64, repeat: u64) {
     servers.source.psql(&source, &format!("insert into t select {row} from generate_series(1, {rows}) i"));
     servers.source.psql(&source, "create publication peers for table t");
     servers.source.psql(&source, "vacuum analyze t");
-    let mut results = [("pg_dump | psql", Vec::new()), ("native table sync", Vec::new()), ("driftless", Vec::new())];
+    let mut results = no_results(&["pg_dump | psql", "native table sync"]);
     for _ in 0..repeat {
         let database = servers.sink.database("copy_dump");
         servers.settle();
@@ -352,15 +372,16 @@ fn first_copy(servers: &Servers, rows: u64, repeat: u64) {
         servers.sink.psql(&database, &format!("drop subscription {database}"));
         servers.sink.psql("postgres", &format!("drop database {database}"));
 
-        let database = servers.sink.database("copy_ours");
-        let site = site(servers, &source, &database);
-        servers.settle();
-        let begun = Instant::now();
-        site.done("clone", &[]);
-        results[2].1.push(begun.elapsed().as_secs_f64());
-        let sum = "select count(*), sum(hashtextextended(t::text, 0)) from t";
-        assert_eq!(servers.source.psql(&source, sum), servers.sink.psql(&database, sum));
-        servers.sink.psql("postgres", &format!("drop database {database}"));
+        for ((_, program), (_, times)) in builds().zip(&mut results[2..]) {
+            let (database, site) = replica(servers, &source, program);
+            servers.settle();
+            let begun = Instant::now();
+            site.done("clone", &[]);
+            times.push(begun.elapsed().as_secs_f64());
+            let sum = "select count(*), sum(hashtextextended(t::text, 0)) from t";
+            assert_eq!(servers.source.psql(&source, sum), servers.sink.psql(&database, sum));
+            servers.sink.psql("postgres", &format!("drop database {database}"));
+        }
     }
     table("initial snapshot", rows, &results);
     servers.source.psql("postgres", &format!("drop database {source}"));

@@ -28,6 +28,8 @@ pub struct Site {
     watched: bool,
     /// A command prefix for the program.
     within: Vec<String>,
+    /// The path of the program, if it is not the one that cargo has built.
+    pub program: Option<String>,
     /// The value of `DRIFTLESS_TIMING`.
     timing: Mutex<String>,
 }
@@ -65,7 +67,8 @@ impl Site {
         let kept = scale::kept_logs();
         let watched = kept.is_some();
         let log = kept.unwrap_or_else(|| folder.path().to_owned()).join(file);
-        let site = Self { folder, log, watched, within: Vec::new(), timing: Mutex::new(timing::variable()) };
+        let site =
+            Self { folder, log, watched, within: Vec::new(), program: None, timing: Mutex::new(timing::variable()) };
         site.configure(yaml);
         site
     }
@@ -119,7 +122,8 @@ impl Site {
     }
 
     fn command_alone(&self, verb: &str, options: &[&str]) -> Command {
-        let mut words = self.within.iter().cloned().chain([crate::paths::program()]);
+        let program = self.program.clone().unwrap_or_else(crate::paths::program);
+        let mut words = self.within.iter().cloned().chain([program]);
         let mut command = Command::new(words.next().unwrap());
         command.args(words).args(verb.split(' ')).args(options);
         if self.watched {
