@@ -286,6 +286,10 @@ fn a_whole_summary_wins_over_a_truncated_one_whichever_is_newer() {
         assert_eq!(site.done("clone", &[])["skipped_unstorable"], left_out);
         assert_eq!(text(&to.join(name)), whole);
     }
+    write(&to.join(name), &whole.as_bytes()[..20]);
+    write(&from.join(name), b"");
+    assert_eq!(site.done("clone", &[])["skipped_unstorable"], 1);
+    assert_eq!(text(&to.join(name)), whole[..20], "of two truncated ones, the longer stays");
 }
 
 #[test]

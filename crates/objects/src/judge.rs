@@ -148,10 +148,12 @@ impl Copier {
         let ((bytes, attributes), (old_bytes, old)) = (ours.map_err(Failure::Source)?, theirs?);
         // A promoted cluster may have written the copy.
         let is_superseded = copy.modified.map(Timestamp::as_second) > object.modified.map(Timestamp::as_second);
-        let [is_truncated, was_truncated] = [&bytes, &old_bytes].map(|one| self.layout.is_truncated(&object.name, one));
+        let [is_truncated, was_truncated] =
+            [&bytes, &old_bytes].map(|one| bytes != old_bytes && self.layout.is_truncated(&object.name, one));
+        let loses_more = is_truncated && (!was_truncated || bytes.len() < old_bytes.len());
         let verdict = match (attributes.is_pending(), old.is_pending()) {
             (true, false) => Verdict::Present,
-            _ if is_truncated && !was_truncated => Verdict::LeftOut(Obstacle::Superseded),
+            _ if loses_more => Verdict::LeftOut(Obstacle::Superseded),
             (false, true) if self.layout.is_summary(&object.name) => Verdict::Outdated,
             _ if bytes == old_bytes => Verdict::Present,
             _ if self.source.is_mutable(&object.name) != self.sink.is_mutable(&object.name) => {
