@@ -240,6 +240,9 @@ fn a_table_that_refuses_the_rows_of_its_resync_comes_with_a_statement() {
         after(name, "", migration, |route @ (_, sink, site)| {
             until_stopped(site, remedy);
             others_continue(route);
+            let found = site.run("check", &[]).stdout;
+            assert!(!found.contains("::uuid") && !found.contains("ATTACH"), "these statements would fail: {found}");
+            assert!(remedy != replace || found.contains(replace), "{found}");
             sink.run(remedy);
             until_alike(route, ROWS);
         });

@@ -335,17 +335,15 @@ impl Schema {
         stage: Stage,
         counts_additions: bool,
     ) -> Result<Vec<Finding>> {
-        let all = self.inventory(session, shapes).await?;
-        let (dumps, counterparts) = (
-            self.dump(session, &all).await?,
-            catalog::counterparts(&session.client, &shapes.iter().map(|shape| Shape::clone(shape)).collect::<Vec<_>>())
-                .await?,
-        );
+        let mut all = self.inventory(session, shapes).await?;
+        let owned: Vec<_> = shapes.iter().map(|shape| Shape::clone(shape)).collect();
+        let counterparts = catalog::counterparts(&session.client, &owned).await?;
+        let mut found = all.take_replaced(&counterparts);
+        let dumps = self.dump(session, &all).await?;
         let level = |foreign: &BTreeSet<u32>, entry: &Entry| {
             if foreign.contains(&entry.id) { Level::Warning } else { Level::Error }
         };
-        let (mut found, [ours, theirs]) =
-            (Vec::new(), [&dumps.source, &dumps.sink].map(|archive| foreign(archive, &all)));
+        let [ours, theirs] = [&dumps.source, &dumps.sink].map(|archive| foreign(archive, &all));
         let known: BTreeSet<_> = dumps.source.entries.iter().chain(&dumps.source.others).map(Entry::key).collect();
         for (name, _) in all.orphans().filter(|(name, _)| catalog::covers(&self.patterns, &name.schema, &name.name)) {
             let what = format!("only the destination has table {name}; drop it if the source has lost it on purpose");

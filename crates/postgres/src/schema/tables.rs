@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
+use driftless_core::model::Finding;
 use tokio_postgres::Client;
 
-use super::{Stage, failed};
+use super::{Stage, diff, failed};
 use crate::conn::Query as _;
 use crate::name::TableName;
 use crate::name::quoted;
@@ -108,15 +109,32 @@ impl Inventory {
         own.filter(|(name, one)| self.source.get(name).is_none_or(|now| now.place != one.place)).collect()
     }
 
+    fn is_repartitioned(&self, name: &TableName) -> bool {
+        let both = self.source.get(name).zip(self.sink.get(name));
+        both.is_some_and(|(one, other)| one.is_partitioned != other.is_partitioned)
+    }
+
+    /// Leaves out the tables that must be copied again, because statements about their parts would fail. Returns one
+    /// finding for each. `counterparts` are the destination's tables.
+    pub(super) fn take_replaced(&mut self, counterparts: &[Shape]) -> Vec<Finding> {
+        let mut found = Vec::new();
+        for there in counterparts {
+            let name = there.table_name();
+            let is_unrelated = self.shapes.get(&name).is_some_and(|shape| diff::is_unrelated(shape, there));
+            if !self.is_foreign(&name) && (is_unrelated || self.is_repartitioned(&name)) {
+                self.shapes.remove(&name);
+                let what = format!("the destination's table {name} differs too much to be altered");
+                found.push(Finding::error(what, diff::replacement(&name)));
+            }
+        }
+        found
+    }
+
     /// Fails if a table that driftless has created is partitioned on only one side.
     pub(super) fn refuse_repartitioned(&self) -> Result<()> {
-        let differs = |name: &&TableName| {
-            let both = self.source.get(name).zip(self.sink.get(name));
-            !self.is_foreign(name) && both.is_some_and(|(one, other)| one.is_partitioned != other.is_partitioned)
-        };
+        let differs = |name: &&TableName| !self.is_foreign(name) && self.is_repartitioned(name);
         let Some(name) = self.shapes.keys().find(differs) else { return Ok(()) };
-        let what =
-            format!("cannot copy table {name}: only one side has it partitioned; {}", super::diff::replacement(name));
+        let what = format!("cannot copy table {name}: only one side has it partitioned; {}", diff::replacement(name));
         Err(Error::config(what).in_tables([name.text()]))
     }
 

@@ -156,7 +156,8 @@ impl<'a> Survey<'a> {
             "alter the table to match the source, or drop the table if it is empty: driftless creates it again";
         let there = catalog::counterparts(&self.session.client, std::slice::from_ref(shape)).await?.pop();
         let Some(there) = there else { return Ok(ALTER.to_owned()) };
-        if self.next == Next::Resync
+        // A restore has no source from which to copy the table again.
+        if (self.next == Next::Resync || self.destination.source().is_some())
             && diff::is_unrelated(shape, &there)
             && settled(self.session, shape).await?.is_some()
         {
