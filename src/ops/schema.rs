@@ -17,7 +17,7 @@ pub(super) fn database(route: &Route) -> Option<&dyn Database> {
 
 /// Calls [`Database::align`] with the source's current tables. If the pipeline is `running`, first lets it catch up.
 pub(super) async fn align(route: &Route, running: Option<&StatusHandle>, how: Alignment) -> Result<Vec<Finding>> {
-    let Some(database) = database(route) else { return Ok(Vec::new()) };
+    let Some(database) = route.sink.database.as_ref().filter(|one| one.sees_source()) else { return Ok(Vec::new()) };
     let (mut tables, now) = (route.source.store.tables().await?, wall_clock());
     let is_behind =
         |status: &mut Status| !status.consistent || status.complete < Some(now) || status.is_any_table_due();
@@ -89,14 +89,16 @@ pub(super) async fn go_live(route: &Route, is_source_used: bool) -> Vec<String> 
     let Some(sink) = route.sink.database.as_ref().filter(|_| !route.is_cluster() && !route.pipeline.is_audit()) else {
         return Vec::new();
     };
-    let aligned = if is_source_used && sink.follows_schema() {
-        Box::pin(align(route, None, Alignment::Live)).await
-    } else {
+    let mut steps = Vec::new();
+    if is_source_used {
+        steps.push(Box::pin(align(route, None, Alignment::Live)).await);
+    }
+    if !is_source_used || !sink.follows_schema() {
         let advice = "check that the replica has the last migration, and the application's privileges, foreign keys and triggers";
-        Ok(vec![Finding::warning("the schemas were not compared", advice)])
-    };
-    let all = [aligned, sink.refresh_views().await].into_iter();
-    let all = all.flat_map(|found| found.unwrap_or_else(|error| vec![Finding::of_error(&error)]));
+        steps.push(Ok(vec![Finding::warning("the schemas were not compared", advice)]));
+    }
+    steps.push(sink.refresh_views().await);
+    let all = steps.into_iter().flat_map(|found| found.unwrap_or_else(|error| vec![Finding::of_error(&error)]));
     let all: Vec<_> = all.inspect(|finding| log(route, finding)).collect();
     // LIMIT: the receipt is stored in the destination.
     let more = (all.len() > 10).then(|| format!("the log names all {} differences of the schemas", all.len()));

@@ -57,7 +57,7 @@ pub(crate) fn source(settings: &Options, pipeline: &PipelineOptions<'_>) -> Resu
 pub(crate) fn sink(settings: &Options, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
     let (place, server) = open(settings, pipeline, Side::Sink)?;
     let schema = match (&server.raw_source, Scope::of(&server.options)?) {
-        (Some(source), Scope::Raw(patterns)) if server.copies_schema() => {
+        (Some(source), Scope::Raw(patterns)) if !server.options.is_audit => {
             Some(Schema::new(source.clone(), server.endpoint.clone(), patterns))
         }
         _ => None,
@@ -225,6 +225,10 @@ impl Database for SinkDatabase {
         Ok(Arc::new(PgStore::copy_of(&self.destination.endpoint, tables)?))
     }
 
+    fn sees_source(&self) -> bool {
+        self.destination.source_schema().is_some()
+    }
+
     fn follows_schema(&self) -> bool {
         self.destination.schema().is_some()
     }
@@ -242,10 +246,6 @@ impl Database for SinkDatabase {
 }
 
 impl Server {
-    fn copies_schema(&self) -> bool {
-        !self.options.is_audit && !self.options.is_schema_manual
-    }
-
     /// Returns a store of all selected tables, and one of the published tables.
     fn stores(&self) -> Result<[PgStore; 2]> {
         let store = || store(&self.endpoint, self.raw_source.as_ref(), &self.options, self.side);

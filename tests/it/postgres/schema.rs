@@ -23,6 +23,11 @@ fn shop(name: &str) -> (PgDb, PgDb, Site) {
     (source, sink, site)
 }
 
+fn leave_the_schema_to_the_operator(site: &Site) {
+    let config = std::fs::read_to_string(site.config()).unwrap();
+    std::fs::write(site.config(), config.replace("raw }", "raw, schema: manual }")).unwrap();
+}
+
 fn dump(db: &PgDb) -> String {
     let options = ["--schema-only", "--no-publications", "--exclude-schema=driftless", &db.url()];
     let dumped = Command::new(pg::bin_dir().join("pg_dump")).args(options).output().unwrap();
@@ -78,18 +83,26 @@ fn the_application_can_write_at_once_after_a_cutover() {
 #[test]
 #[ignore = "make test-long"]
 fn a_sequence_that_was_set_and_not_used_since_repeats_no_value() {
-    let (source, sink, site) = route("restarted");
-    source.run(
-        "create table t (id serial primary key); insert into t select generate_series(1, 500);
-         create sequence down increment -5; create sequence used; create sequence unused;
-         select setval('t_id_seq', 501, false), nextval('used')",
-    );
-    let _program = site.start("run", &[]);
-    site.until_caught_up(PATIENCE);
-    source.run("alter sequence used restart 1000; alter sequence down restart -1000");
-    site.done("promote", &[]);
-    let next = "select nextval('t_id_seq') > 500, nextval('used') >= 1000, nextval('down') <= -1000, nextval('unused')";
-    assert_eq!(sink.run(next), "t|t|t|1");
+    const SCHEMA: &str = "create table t (id serial primary key);
+        create sequence down increment -5; create sequence used; create sequence unused";
+    for schema in ["auto", "manual"] {
+        let (source, sink, site) = route(&format!("restarted_{schema}"));
+        source.run(SCHEMA);
+        source.run(
+            "insert into t select generate_series(1, 500); select setval('t_id_seq', 501, false), nextval('used')",
+        );
+        if schema == "manual" {
+            sink.run(SCHEMA);
+            leave_the_schema_to_the_operator(&site);
+        }
+        let _program = site.start("run", &[]);
+        site.until_caught_up(PATIENCE);
+        source.run("alter sequence used restart 1000; alter sequence down restart -1000");
+        site.done("promote", &[]);
+        let next =
+            "select nextval('t_id_seq') > 500, nextval('used') >= 1000, nextval('down') <= -1000, nextval('unused')";
+        assert_eq!(sink.run(next), "t|t|t|1", "{schema}");
+    }
 }
 
 #[test]
@@ -162,8 +175,7 @@ fn without_the_programs_the_operator_loads_the_schema() {
         assert!(refused.code == Some(2) && refused.stderr.contains(words), "{}", refused.stderr);
     };
     refuses("set `schema: manual`");
-    let config = std::fs::read_to_string(site.config()).unwrap();
-    std::fs::write(site.config(), config.replace("raw }", "raw, schema: manual }")).unwrap();
+    leave_the_schema_to_the_operator(&site);
     refuses("\"public.t\" does not exist");
     sink.run(table);
     site.done("clone", &[]);

@@ -96,7 +96,10 @@ pub trait Database: Send + Sync {
     /// Opens a store that reads exactly the raw `tables`, without contacting the source.
     fn store_of(&self, tables: &[Arc<Table>]) -> Result<Arc<dyn Store>>;
 
-    /// Whether [`Self::align`] can see the schema of the source.
+    /// Whether [`Self::align`] can read the source's database. Then it at least advances the sequences.
+    fn sees_source(&self) -> bool;
+
+    /// Whether [`Self::align`] also copies and compares the schema.
     fn follows_schema(&self) -> bool;
 
     /// Creates the objects that the source has besides `tables`, such as foreign keys and views. Call it when the replica

@@ -27,6 +27,7 @@ use crate::conn::{Query as _, translate};
 use crate::name::TableName;
 use crate::shape::Shape;
 use crate::writer::session::{Session, get};
+use crate::writer::sql::SEQUENCES;
 
 /// The remedy that always remains.
 const MANUAL: &str = "set `schema: manual` in `dst`, and load the schema yourself";
@@ -315,14 +316,13 @@ impl Schema {
     pub(crate) async fn advance_sequences(&self, session: &Session, shapes: &[Arc<Shape>]) -> Result<()> {
         let (source, oids) = (self.source.0.borrow().await?, shapes.iter().map(|shape| shape.oid).collect::<Vec<_>>());
         let all = catalog::sequences(&source, &oids, &self.patterns).await.inspect(|_| source.give_back())?.values;
-        let (names, values): (Vec<_>, Vec<_>) = all
-            .iter()
-            .filter_map(|one| Some((TableName::new(&one.schema, &one.name).to_string(), one.last?.to_string())))
-            .unzip();
-        let sql = "select setval(s, v::int8) from unnest($1, $2) u(name, v), to_regclass(name) s, pg_sequence \
-            where seqrelid = s and v::int8 between seqmin and seqmax and case when has_sequence_privilege(s, 'update') \
-                then (v::numeric - pg_sequence_last_value(s)) * seqincrement > 0 is not false end";
-        session.client.rows(sql, &[&names, &values]).await.map(drop).map_err(failed)
+        let (schemas, names, values): (Vec<_>, Vec<_>, Vec<_>) =
+            all.into_iter().filter_map(|one| Some((one.schema, one.name, one.last?.to_string()))).collect();
+        let sql = format!(
+            "{SEQUENCES} and case when has_sequence_privilege(seqrelid, 'select, usage') \
+                then (v::numeric - pg_sequence_last_value(seqrelid)) * seqincrement > 0 is not false end"
+        );
+        session.client.rows(&sql, &[&schemas, &names, &values]).await.map(drop).map_err(failed)
     }
 
     /// Returns how the destination differs from what it should have at `stage`, with statements. These are errors,

@@ -16,8 +16,15 @@ use crate::writer::target::Target;
 use crate::writer::{types, widen};
 
 pub(crate) async fn align(destination: &Destination, tables: &[Arc<Table>], how: Alignment) -> Result<Vec<Finding>> {
-    let Some(schema) = destination.schema() else { return Ok(Vec::new()) };
+    let Some(schema) = destination.source_schema() else { return Ok(Vec::new()) };
     let (session, mut shapes) = (Session::for_schema(destination).await?, build::shapes(tables)?);
+    let writes = matches!(how, Alignment::Replica | Alignment::Live);
+    if destination.is_schema_manual {
+        if writes {
+            schema.advance_sequences(&session, &shapes).await?;
+        }
+        return Ok(Vec::new());
+    }
     let there =
         catalog::counterparts(&session.client, &shapes.iter().map(|shape| Shape::clone(shape)).collect::<Vec<_>>())
             .await?;
@@ -44,7 +51,7 @@ pub(crate) async fn align(destination: &Destination, tables: &[Arc<Table>], how:
             }
         }),
     };
-    if matches!(how, Alignment::Replica | Alignment::Live) {
+    if writes {
         build::lock_tables(&session).await?;
         // The stream brings a new column or label only with the next row.
         for (shape, other) in shapes.iter().filter_map(|shape| Some((shape, counterpart(shape)?))) {

@@ -81,8 +81,13 @@ impl Destination {
 
     /// Returns the schema of the source, if the rows come from that database itself. A topic or a past state brings only
     /// the definitions of its tables.
-    pub(crate) fn schema(&self) -> Option<&Schema> {
+    pub(crate) fn source_schema(&self) -> Option<&Schema> {
         self.schema.as_ref().filter(|_| self.source().is_some())
+    }
+
+    /// The same, if driftless is to copy that schema.
+    pub(crate) fn schema(&self) -> Option<&Schema> {
+        self.source_schema().filter(|_| !self.is_schema_manual)
     }
 
     /// Records that the destination's table has all columns of `shape`, the source's table.

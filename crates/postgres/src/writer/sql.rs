@@ -202,7 +202,7 @@ pub(crate) const SEQUENCES: &str = "\
     select setval(c.oid::regclass, greatest(least(v, q.seqmax), q.seqmin)) \
     from unnest($1::text[], $2::text[], $3::text[]::bigint[]) as u(schema, name, v) \
     join pg_namespace n on n.nspname = u.schema join pg_class c on c.relnamespace = n.oid and c.relname = u.name \
-    join pg_sequence q on q.seqrelid = c.oid where has_sequence_privilege(c.oid, 'update')";
+    join pg_sequence q on q.seqrelid = c.oid where has_sequence_privilege(seqrelid, 'update')";
 
 #[cfg(test)]
 mod tests {
