@@ -118,7 +118,7 @@ impl Found {
 /// not call it within a transaction: it begins its own.
 ///
 /// # Errors
-/// Refused if a pattern matches no table that the role can see, or if Teleport's table is missing. Config if Teleport's
+/// Refused if no pattern matches a table that the role can see, or if Teleport's table is missing. Config if Teleport's
 /// table differs from what Teleport creates.
 pub async fn find(client: &Client, scope: &Scope, need: Need) -> Result<Found> {
     in_transaction(client, || async move {

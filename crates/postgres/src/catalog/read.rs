@@ -166,7 +166,8 @@ pub(super) async fn no_kv(client: &Client) -> Result<Error> {
 /// partitioned table counts as one table.
 ///
 /// Also returns a refusal for each view, foreign table or table partition that a pattern names exactly. A table
-/// partition that only matches a pattern is refused if no pattern covers its root table.
+/// partition that only matches a pattern is refused if no pattern covers its root table. So is a pattern that matches
+/// nothing.
 pub(super) async fn matching(client: &Client, patterns: &[Pattern]) -> Result<(Vec<u32>, Vec<Refusal>)> {
     let rows = query(client, NAMES, &[]).await?;
     let (mut oids, mut refused) = (Vec::new(), Vec::new());
@@ -200,9 +201,17 @@ pub(super) async fn matching(client: &Client, patterns: &[Pattern]) -> Result<(V
         }
     }
     // An exclusion may match nothing, because its table may have been dropped.
-    if let Some((pattern, _)) = patterns.iter().zip(&used).find(|(pattern, used)| !**used && !pattern.excludes()) {
-        let why = format!("{:?} matches no table that this role can see", pattern.to_string());
-        return Err(Error::refused(why).during("find the tables to replicate"));
+    for (pattern, _) in patterns.iter().zip(&used).filter(|(pattern, used)| !**used && !pattern.excludes()) {
+        let table = pattern.to_string();
+        if oids.is_empty() {
+            return Err(Error::refused(format!("{table:?} {NO_MATCH}")).during("find the tables to replicate"));
+        }
+        // The other tables go on. A schema may hold only sequences or functions.
+        let mut is_meant = patterns.iter().any(|other| other.to_string() == format!("!{table}"));
+        for row in query(client, OTHER_NAMES, &[]).await? {
+            is_meant |= pattern.matches(get(&row, 0)?, get(&row, 1)?);
+        }
+        refused.extend((!is_meant).then(|| Refusal { table, why: format!("it {NO_MATCH}") }));
     }
     add_children(&rows, patterns, &mut oids)?;
     add_children(&rows, &[], &mut excluded)?;
@@ -223,6 +232,12 @@ pub(super) async fn matching(client: &Client, patterns: &[Pattern]) -> Result<(V
     }
     Ok((tables, refused))
 }
+
+const NO_MATCH: &str = "matches no table that this role can see";
+
+/// Lists the sequences, and each schema with the empty name, which only `*` matches.
+const OTHER_NAMES: &str = "select nspname::text, '' from pg_namespace union all \
+    select nspname::text, relname::text from pg_class join pg_namespace n on n.oid = relnamespace where relkind = 'S'";
 
 const PARTITION: &str = "it is a partition; name its partitioned table instead";
 
