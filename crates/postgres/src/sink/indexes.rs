@@ -12,10 +12,11 @@ use crate::shape::Shape;
 use crate::writer::session::{Session, get};
 use crate::writer::target::Target;
 
+/// Without a search path, the server qualifies names as it does in the source's definitions.
 const INDEXES: &str = "\
     select c.relname::text, coalesce(pg_get_constraintdef(k.oid), pg_get_indexdef(c.oid)), i.indisunique or i.indisexclusion \
     from pg_index i join pg_class c on c.oid = i.indexrelid left join pg_constraint k on k.conindid = c.oid and k.contype in ('p', 'u', 'x') \
-    where i.indrelid = $1 and i.indisready order by 1";
+    where i.indrelid = $1 and i.indisready and set_config('search_path', '', true) is not null order by 1";
 
 /// Returns a warning for each unique constraint that only the destination has. If the destination lacks indexes, one
 /// more warning lists them all.
