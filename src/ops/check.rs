@@ -213,7 +213,17 @@ impl Findings {
     async fn check_schema(&mut self, route: &Route) {
         match Box::pin(super::schema::align(route, None, Alignment::Compare)).await {
             Err(error) => self.error("dst", &error),
-            Ok(all) => all.iter().for_each(|one| self.add("dst", Level::Warning, &*one.what, &one.advice)),
+            Ok(mut all) => {
+                // A statement that is pasted twice fails.
+                all.retain(|one| {
+                    one.advice.is_empty()
+                        || !self
+                            .list
+                            .iter()
+                            .any(|known| known.severity == Level::Error && known.advice.ends_with(&one.advice))
+                });
+                all.iter().for_each(|one| self.add("dst", Level::Warning, &*one.what, &one.advice));
+            }
         }
     }
 

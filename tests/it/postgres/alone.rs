@@ -24,11 +24,13 @@ pub(super) fn until_stopped(site: &Site, statement: &str) {
 }
 
 /// Runs the statements of those findings of `check` that have one of these `words`.
-fn paste((_, sink, site): &(PgDb, PgDb, Site), words: &[&str]) {
+pub(super) fn paste((source, sink, site): &(PgDb, PgDb, Site), words: &[&str]) {
     for finding in
         site.run("check", &["--json"]).stdout.lines().filter(|line| words.iter().any(|one| line.contains(one)))
     {
-        sink.run(serde_json::from_str::<serde_json::Value>(finding).unwrap()["fix"].as_str().unwrap());
+        let finding: serde_json::Value = serde_json::from_str(finding).unwrap();
+        let side = if finding["side"] == "src" { source } else { sink };
+        side.run(finding["fix"].as_str().unwrap());
     }
 }
 
@@ -231,6 +233,12 @@ fn a_table_that_refuses_the_rows_of_its_resync_comes_with_a_statement() {
     for (name, migration, remedy) in [
         ("alone_uuid", "alter table t alter id type uuid using gen_random_uuid()", replace),
         ("alone_parted", parted, replace),
+        ("alone_new_key", "alter table t drop id, add k bigserial primary key", replace),
+        (
+            "alone_null_key",
+            "alter table t add k int; alter table t alter k type int using id, drop constraint t_pkey, add primary key (k)",
+            replace,
+        ),
         (
             "alone_twice",
             "alter table t drop constraint t_n_key; update t set n = 1",
@@ -242,7 +250,7 @@ fn a_table_that_refuses_the_rows_of_its_resync_comes_with_a_statement() {
             others_continue(route);
             let found = site.run("check", &[]).stdout;
             assert!(!found.contains("::uuid") && !found.contains("ATTACH"), "these statements would fail: {found}");
-            assert!(remedy != replace || found.contains(replace), "{found}");
+            assert!(remedy != replace || found.matches(replace).count() == 1, "{found}");
             sink.run(remedy);
             until_alike(route, ROWS);
         });
@@ -270,7 +278,7 @@ fn an_enum_loses_a_label_by_statements() {
         until_alike(route, ROWS);
         paste(route, &["differs in TYPE"]);
         until_alike(route, "select enum_range(null::e), enum_range(null::unused)");
-        paste(route, &["differs in TABLE"]);
+        paste(route, &["has column"]);
         source.run("insert into t values (99, 'new', 99, 'a')");
         until_alike(route, "select count(*), pg_typeof(e) from t group by 2");
     });
@@ -307,4 +315,56 @@ fn a_column_that_the_operator_adds_or_drops_gets_the_values_of_the_source() {
     sink.run(drop);
     source.run("update t set v = 'other' where id = 1");
     until_alike(route, ROWS);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_table_with_another_partition_key_keeps_its_rows_until_it_is_replaced() {
+    let table = |key: &str, bounds: &str| {
+        format!(
+            "drop table t; create table t (id int, n int, primary key (id, n)) partition by {key};
+             create table p partition of t for values {bounds}; insert into t values (1, 1)"
+        )
+    };
+    let replace = r#"drop table "public"."t" cascade"#;
+    for (name, migration, remedy) in [
+        ("alone_hash", table("hash (id)", "with (modulus 1, remainder 0)"), replace),
+        ("alone_column", table("list (n)", "in (1, 2)"), replace),
+        ("alone_key_name", "alter table t rename id to k".to_owned(), r#"alter table "public"."t" rename "id" to "k""#),
+    ] {
+        after(name, &table("list (id)", "in (1)"), &migration, |route @ (_, sink, site)| {
+            until_stopped(site, remedy);
+            assert_eq!(sink.run("select count(*) from t"), "1");
+            sink.run(remedy);
+            until_alike(route, "select *, pg_get_partkeydef('t'::regclass) from t");
+        });
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_pattern_without_a_table_stops_no_other() {
+    let route @ (source, sink, site) = &route("alone_pattern");
+    source.run(&format!("{TABLES}; create schema b; create sequence b.s; select setval('b.s', 7)"));
+    let config = std::fs::read_to_string(site.config()).unwrap();
+    let select = |tables: &str| std::fs::write(site.config(), config.replace("\"public.*\"", tables)).unwrap();
+    select("public.beside, typo.*");
+    let refused = site.run("run", &[]);
+    assert!(refused.code == Some(2) && refused.stderr.contains("matches no table"), "{}", refused.stderr);
+    select("public.beside, public.t, b.*");
+    site.timing("tables=300ms,slot=300ms");
+    let program = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    source.run("drop table t");
+    until_stopped(site, "matches no table");
+    others_continue(route);
+    program.kill();
+    let program = site.start("run", &[]);
+    others_continue(route);
+    program.kill();
+    select("public.beside, b.*");
+    let _program = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    site.done("promote", &[]);
+    assert_eq!(sink.run("select count(*), nextval('b.s') from t"), "50|8");
 }

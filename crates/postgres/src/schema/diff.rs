@@ -107,11 +107,16 @@ fn domain_checks(domain: &Entry) -> BTreeSet<&str> {
         .collect()
 }
 
-/// Whether the destination's rows may not survive [`to_fit`]: values of one category of types need not be valid in another.
+/// Whether the destination's rows may not survive [`to_fit`]: values of one category of types need not be valid in another,
+/// and a new column of the key would be null.
 pub(crate) fn is_unrelated(source: &Shape, sink: &Shape) -> bool {
     let category = |column: &Column| sink.column(&column.name).map(|at| sink.columns[at].category);
     let mut common = source.columns.iter().filter_map(|column| Some((category(column)?, column.category))).peekable();
-    common.peek().is_none() || common.any(|(old, new)| old != new && new != 'S')
+    let may_be = |new: &Column, old: &Column| {
+        old.name == new.name || old.type_name == new.type_name && source.column(&old.name).is_none()
+    };
+    let has_new_key = source.key.iter().any(|&at| !sink.columns.iter().any(|old| may_be(&source.columns[at], old)));
+    has_new_key || common.peek().is_none() || common.any(|(old, new)| old != new && new != 'S')
 }
 
 /// Returns the advice for a table that no `ALTER TABLE` makes fit.

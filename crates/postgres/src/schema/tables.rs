@@ -22,7 +22,9 @@ const RELATIONS: &str = "\
         from pg_class c join pg_namespace n on n.oid = c.relnamespace \
         where c.relkind in ('r', 'p') and n.nspname !~ '^pg_' and n.nspname not in ('information_schema', 'driftless')) \
     select c.oid, c.schema, c.name, r.schema, r.name, quote_ident(p.schema) || '.' || quote_ident(p.name), \
-        pg_get_expr(c.relpartbound, 0), c.relkind = 'p', c.relpersistence = 'u' \
+        pg_get_expr(c.relpartbound, 0), (select partstrat::text || array(select attname from unnest(partattrs) \
+            with ordinality k(n, at) left join pg_attribute on (attrelid, attnum) = (partrelid, n) order by at)::text \
+            from pg_partitioned_table where partrelid = c.oid), c.relpersistence = 'u' \
     from named c join named r on r.oid = coalesce(pg_partition_root(c.oid), c.oid) \
         left join pg_inherits i on i.inhrelid = c.oid and c.relispartition left join named p on p.oid = i.inhparent";
 
@@ -33,7 +35,8 @@ pub(super) struct Relation {
     pub root: TableName,
     /// For a partition, its parent and its bounds in SQL.
     pub place: Option<(String, String)>,
-    is_partitioned: bool,
+    /// For a partitioned one, its strategy and columns. Printing its expressions would need a lock.
+    partition_key: Option<String>,
     is_unlogged: bool,
 }
 
@@ -48,7 +51,7 @@ pub(super) async fn relations(client: &Client) -> Result<Relations> {
                 oid: get(row, 0)?,
                 root: name(3)?,
                 place: Option::zip(get(row, 5)?, get(row, 6)?),
-                is_partitioned: get(row, 7)?,
+                partition_key: get(row, 7)?,
                 is_unlogged: get(row, 8)?,
             },
         ))
@@ -109,9 +112,14 @@ impl Inventory {
         own.filter(|(name, one)| self.source.get(name).is_none_or(|now| now.place != one.place)).collect()
     }
 
-    fn is_repartitioned(&self, name: &TableName) -> bool {
-        let both = self.source.get(name).zip(self.sink.get(name));
-        both.is_some_and(|(one, other)| one.is_partitioned != other.is_partitioned)
+    /// Whether the sides divide a table, or one of its partitions, by different keys.
+    fn is_repartitioned(&self, root: &TableName) -> bool {
+        let mut tree = self.source.iter().filter(|(_, one)| one.root == *root);
+        tree.any(|(name, one)| {
+            self.sink
+                .get(name)
+                .is_some_and(|other| one.place == other.place && one.partition_key != other.partition_key)
+        })
     }
 
     /// Leaves out the tables that must be copied again, because statements about their parts would fail. Returns one
@@ -120,8 +128,11 @@ impl Inventory {
         let mut found = Vec::new();
         for there in counterparts {
             let name = there.table_name();
-            let is_unrelated = self.shapes.get(&name).is_some_and(|shape| diff::is_unrelated(shape, there));
-            if !self.is_foreign(&name) && (is_unrelated || self.is_repartitioned(&name)) {
+            let is_replaced = self.shapes.get(&name).is_some_and(|shape| {
+                // A column of the partition key may only have been renamed.
+                diff::is_unrelated(shape, there) || self.is_repartitioned(&name) && diff::to_fit(shape, there).is_none()
+            });
+            if is_replaced && !self.is_foreign(&name) {
                 self.shapes.remove(&name);
                 let what = format!("the destination's table {name} differs too much to be altered");
                 found.push(Finding::error(what, diff::replacement(&name)));
@@ -130,11 +141,12 @@ impl Inventory {
         found
     }
 
-    /// Fails if a table that driftless has created is partitioned on only one side.
+    /// Fails if a table that driftless has created is partitioned in another way at the source.
     pub(super) fn refuse_repartitioned(&self) -> Result<()> {
         let differs = |name: &&TableName| !self.is_foreign(name) && self.is_repartitioned(name);
         let Some(name) = self.shapes.keys().find(differs) else { return Ok(()) };
-        let what = format!("cannot copy table {name}: only one side has it partitioned; {}", diff::replacement(name));
+        let what =
+            format!("cannot copy table {name}: the two sides are not partitioned alike; {}", diff::replacement(name));
         Err(Error::config(what).in_tables([name.text()]))
     }
 

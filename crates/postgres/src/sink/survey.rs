@@ -8,6 +8,7 @@ use tokio_postgres::error::SqlState;
 
 use super::{build, indexes, names, teleport};
 use crate::conn::{Query as _, translate};
+use crate::name::quoted;
 use crate::schema::diff;
 use crate::shape::{Column, Shape};
 use crate::writer::destination::Destination;
@@ -150,6 +151,15 @@ impl<'a> Survey<'a> {
         Ok(())
     }
 
+    /// Whether a row of the destination's table `there` is null in a column of the source's key.
+    async fn has_null_key(&self, shape: &Shape, there: &Shape) -> Result<bool> {
+        let key = shape.key.iter().filter_map(|&at| Some(&there.columns[there.column(&shape.columns[at].name)?]));
+        let nulls: Vec<_> =
+            key.filter(|one| !one.not_null).map(|one| format!("{} is null or ", quoted(&one.name))).collect();
+        let sql = format!("select exists(select from {} where {}false)", there.table_name(), nulls.concat());
+        self.session.client.value(&sql, &[]).await.map_err(|error| translate(&error, "look for rows without a key"))
+    }
+
     /// Returns the statements that make a table fit.
     async fn remedy(&self, shape: &Arc<Shape>, lacks_key: bool) -> Result<String> {
         const ALTER: &str =
@@ -158,7 +168,7 @@ impl<'a> Survey<'a> {
         let Some(there) = there else { return Ok(ALTER.to_owned()) };
         // A restore has no source from which to copy the table again.
         if (self.next == Next::Resync || self.destination.source().is_some())
-            && diff::is_unrelated(shape, &there)
+            && (diff::is_unrelated(shape, &there) || lacks_key && self.has_null_key(shape, &there).await?)
             && settled(self.session, shape).await?.is_some()
         {
             return Ok(diff::replacement(&shape.table_name()));
