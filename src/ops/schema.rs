@@ -39,7 +39,10 @@ pub(super) async fn align(route: &Route, running: Option<&StatusHandle>, how: Al
 pub(super) fn summary(found: &[Finding], level: Level) -> Option<String> {
     let mut all = found.iter().filter(|finding| finding.level == level);
     let first = &all.next()?.what;
-    Some(format!("the schemas differ (objects: {}): {first}; `driftless check` prints the statements", all.count() + 1))
+    Some(format!(
+        "the schemas differ or cannot be followed (objects: {}): {first}; `driftless check` prints the statements",
+        all.count() + 1
+    ))
 }
 
 pub(super) fn log(route: &Route, finding: &Finding) {

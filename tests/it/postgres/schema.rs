@@ -7,6 +7,7 @@ use driftless_testkit::program::Site;
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 
+use super::alone::paste;
 use super::tables::{route, until_alike};
 
 /// Returns a route whose source has `shop.sql`, with the roles `<name>_owner` and `<name>_app`.
@@ -84,7 +85,7 @@ fn the_application_can_write_at_once_after_a_cutover() {
 #[ignore = "make test-long"]
 fn a_sequence_that_was_set_and_not_used_since_repeats_no_value() {
     const SCHEMA: &str = "create table t (id serial primary key);
-        create sequence down increment -5; create sequence used; create sequence unused";
+        create sequence down increment -5; create sequence used maxvalue 1010; create sequence unused";
     for schema in ["auto", "manual"] {
         let (source, sink, site) = route(&format!("restarted_{schema}"));
         source.run(SCHEMA);
@@ -99,9 +100,8 @@ fn a_sequence_that_was_set_and_not_used_since_repeats_no_value() {
         site.until_caught_up(PATIENCE);
         source.run("alter sequence used restart 1000; alter sequence down restart -1000");
         site.done("promote", &[]);
-        let next =
-            "select nextval('t_id_seq') > 500, nextval('used') >= 1000, nextval('down') <= -1000, nextval('unused')";
-        assert_eq!(sink.run(next), "t|t|t|1", "{schema}");
+        let next = "select nextval('t_id_seq'), nextval('used'), nextval('down'), nextval('unused')";
+        assert_eq!(sink.run(next), "501|1000|-1000|1", "{schema}");
     }
 }
 
@@ -180,4 +180,43 @@ fn without_the_programs_the_operator_loads_the_schema() {
     sink.run(table);
     site.done("clone", &[]);
     assert_eq!(sink.run("select * from t"), "1");
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_sequence_that_a_role_may_not_use_is_not_promoted() {
+    const SCHEMA: &str = "create table t (id int primary key); alter table t owner to weak; create sequence s";
+    let route @ (source, sink, site) = &route("weak");
+    for db in [source, sink] {
+        let role = format!("create role weak login replication password '{}'", pg::PASSWORD);
+        db.run(&format!("{role}; grant create on database {} to weak; {SCHEMA}", db.name));
+    }
+    source.run("insert into t values (setval('s', 70)); create sequence absent; grant select on absent to weak");
+    let config = std::fs::read_to_string(site.config()).unwrap();
+    std::fs::write(site.config(), config.replace("//postgres", "//weak")).unwrap();
+    leave_the_schema_to_the_operator(site);
+    let _program = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    for (why, finding) in
+        [("may lack a part", "the role may not read it"), ("may not set sequence", "may not set sequence")]
+    {
+        let refused = site.run("promote", &[]);
+        assert!(refused.code == Some(2) && refused.stderr.contains(why), "{}", refused.stderr);
+        paste(route, &[finding]);
+    }
+    assert!(site.done("promote", &[])["warnings"].to_string().contains("lacks sequence public.absent"));
+    assert_eq!(sink.run("select nextval('s')"), "71");
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn an_index_on_a_function_in_the_search_path_is_not_missed() {
+    let (source, _sink, site) = route("qualified");
+    source.run(
+        "create function f(int) returns int immutable language sql as 'select $1';
+         create table t (id int primary key); create unique index on t (f(id))",
+    );
+    site.done("clone", &[]);
+    let found = site.run("check", &[]);
+    assert!(found.code == Some(0) && !found.stdout.contains("t_f_idx"), "{}", found.stdout);
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Finding, Layout};
+use driftless_core::model::Finding;
 use tokio_postgres::Client;
 
 use crate::admin::check_settings::{Facts, Provider};
@@ -119,9 +119,9 @@ pub(crate) async fn tables(client: &Client, options: &Options) -> Result<Vec<Fin
             "alter role <role> bypassrls; -- or read as the table's owner",
         )
     }));
-    if options.layout == Layout::Raw {
+    if let Scope::Raw(patterns) = &scope {
         let tables: Vec<u32> = found.tables.iter().map(|shape| shape.oid).collect();
-        findings.extend(catalog::sequences(client, &tables, &[]).await?.refused.into_iter().map(|sequence| {
+        findings.extend(catalog::sequences(client, &tables, patterns).await?.refused.into_iter().map(|sequence| {
             Finding::warning(
                 format!(
                     "sequence {sequence}: the role may not read it; after a failover the destination would reuse \

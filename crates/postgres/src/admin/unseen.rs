@@ -56,8 +56,8 @@ pub(crate) async fn of_source(client: &Client, patterns: &[Pattern], everything:
         }
         let tables: Vec<u32> = found.tables.iter().map(|table| table.oid).collect();
         for sequence in catalog::sequences(client, &tables, patterns).await?.refused {
-            let fix = format!("grant select on sequence {sequence} to the role");
-            all.push(Unseen::new(format!("the role may not read sequence {sequence}"), fix));
+            let what = format!("the role may not read sequence {sequence}; `driftless check` prints the grant");
+            all.push(Unseen { is_requested: true, ..Unseen::new(what, "") });
         }
     }
     let sql = "select count(*) from pg_catalog.pg_largeobject_metadata";
@@ -98,24 +98,15 @@ pub(crate) async fn of_destination(source: &Client, sink: &Client, scope: &Scope
         }
         sequences.extend(ours.sequences.iter().map(|one| TableName::new(&*one.schema, &*one.name)));
     }
-    if let Scope::Raw(patterns) = scope
-        && (count || !theirs.is_empty())
-    {
-        let free = catalog::sequences(source, &[], patterns).await?.values;
-        sequences.extend(free.into_iter().map(|one| TableName::new(one.schema, one.name)));
-        if count {
-            all.extend(orphaned_tables(source, sink, patterns).await?);
-        }
-    }
+    let (Scope::Raw(patterns), true) = (scope, count) else { return Ok(all) };
+    all.extend(orphaned_tables(source, sink, patterns).await?);
+    let free = catalog::sequences(source, &[], patterns).await?.values;
+    sequences.extend(free.into_iter().map(|one| TableName::new(one.schema, one.name)));
     let sequences: Vec<TableName> = sequences.into_iter().collect();
     let existing = sequence::read_states(sink, &sequences).await?;
     for name in sequences.iter().filter(|name| !existing.iter().any(|one| one.name == **name)) {
-        let fix = format!(
-            "create sequence {name}, add it to the column defaults that use it at the source, and run `driftless \
-             verify --repair`"
-        );
         let what = format!("sequence {} does not exist at the destination, or the role may not read it", name.text());
-        all.push(Unseen::new(what, fix));
+        all.push(Unseen::new(what, ""));
     }
     Ok(all)
 }

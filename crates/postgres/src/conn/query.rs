@@ -31,7 +31,7 @@ parameters! {
     OID: u32;
     OID_ARRAY: &[u32], Vec<u32>;
     TEXT: &str, String;
-    TEXT_ARRAY: Vec<&str>, Vec<String>;
+    TEXT_ARRAY: Vec<&str>, Vec<String>, Vec<Option<String>>;
 }
 
 pub(crate) type Parameters<'a> = &'a [&'a dyn Parameter];

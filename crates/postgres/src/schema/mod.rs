@@ -7,6 +7,7 @@
 mod archive;
 pub(crate) mod diff;
 pub(crate) mod script;
+mod sequences;
 mod tables;
 mod toc;
 
@@ -27,7 +28,6 @@ use crate::conn::{Query as _, translate};
 use crate::name::TableName;
 use crate::shape::Shape;
 use crate::writer::session::{Session, get};
-use crate::writer::sql::SEQUENCES;
 
 /// The remedy that always remains.
 const MANUAL: &str = "set `schema: manual` in `dst`, and load the schema yourself";
@@ -309,20 +309,6 @@ impl Schema {
         refuse(&self.prerequisites(session, &due).await?)?;
         let options: &[_] = if stage == Stage::Tables { &["--section=pre-data"] } else { &[] };
         dumps.source.restore(&self.sink.0, &due, options).await.map(Some)
-    }
-
-    /// Sets the sequences that are behind the source's. The stream sends a value only once, and only when the source's
-    /// log grows.
-    pub(crate) async fn advance_sequences(&self, session: &Session, shapes: &[Arc<Shape>]) -> Result<()> {
-        let (source, oids) = (self.source.0.borrow().await?, shapes.iter().map(|shape| shape.oid).collect::<Vec<_>>());
-        let all = catalog::sequences(&source, &oids, &self.patterns).await.inspect(|_| source.give_back())?.values;
-        let (schemas, names, values): (Vec<_>, Vec<_>, Vec<_>) =
-            all.into_iter().filter_map(|one| Some((one.schema, one.name, one.last?.to_string()))).collect();
-        let sql = format!(
-            "{SEQUENCES} and case when has_sequence_privilege(seqrelid, 'select, usage') \
-                then (v::numeric - pg_sequence_last_value(seqrelid)) * seqincrement > 0 is not false end"
-        );
-        session.client.rows(&sql, &[&schemas, &names, &values]).await.map(drop).map_err(failed)
     }
 
     /// Returns how the destination differs from what it should have at `stage`, with statements. These are errors,

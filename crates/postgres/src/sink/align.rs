@@ -18,12 +18,8 @@ use crate::writer::{types, widen};
 pub(crate) async fn align(destination: &Destination, tables: &[Arc<Table>], how: Alignment) -> Result<Vec<Finding>> {
     let Some(schema) = destination.source_schema() else { return Ok(Vec::new()) };
     let (session, mut shapes) = (Session::for_schema(destination).await?, build::shapes(tables)?);
-    let writes = matches!(how, Alignment::Replica | Alignment::Live);
     if destination.is_schema_manual {
-        if writes {
-            schema.advance_sequences(&session, &shapes).await?;
-        }
-        return Ok(Vec::new());
+        return schema.align_sequences(&session, &shapes, how, true).await;
     }
     let there =
         catalog::counterparts(&session.client, &shapes.iter().map(|shape| Shape::clone(shape)).collect::<Vec<_>>())
@@ -51,7 +47,7 @@ pub(crate) async fn align(destination: &Destination, tables: &[Arc<Table>], how:
             }
         }),
     };
-    if writes {
+    if matches!(how, Alignment::Replica | Alignment::Live) {
         build::lock_tables(&session).await?;
         // The stream brings a new column or label only with the next row.
         for (shape, other) in shapes.iter().filter_map(|shape| Some((shape, counterpart(shape)?))) {
@@ -71,9 +67,9 @@ pub(crate) async fn align(destination: &Destination, tables: &[Arc<Table>], how:
             restored = schema.restore(&session, &shapes, stage).await;
         }
         note(restored.map(|refused| refused.is_some()))?;
-        schema.advance_sequences(&session, &shapes).await?;
     }
     found.extend(schema.differences(&session, &shapes, stage, how != Alignment::DryRun).await?);
+    found.extend(schema.align_sequences(&session, &shapes, how, false).await?);
     Ok(found)
 }
 

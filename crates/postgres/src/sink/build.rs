@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 
+use driftless_core::endpoint::Alignment;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Finding, Layout, Table};
 use futures_util::future::join_all;
@@ -119,7 +120,7 @@ pub(super) async fn prepare(destination: &Destination, tables: &[Arc<Table>], ne
         }
         if is_any_missing {
             // The stream sends each value once, and may have done so before its sequence existed here.
-            Box::pin(schema.advance_sequences(&session, &shapes)).await?;
+            Box::pin(schema.align_sequences(&session, &shapes, Alignment::Replica, false)).await?;
         }
         return if load || (!is_any_missing && next == Next::Stream) {
             Ok(())

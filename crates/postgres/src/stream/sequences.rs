@@ -29,6 +29,8 @@ use crate::wire::Lsn;
 /// last two readings, multiplied by this factor, but at least [`MIN_STEPS`] steps.
 const MARGIN_INTERVALS: i64 = 2;
 const MIN_STEPS: i64 = 32;
+/// LIMIT: a larger margin takes at most the values that are left, divided by this. A `setval` looks like many draws.
+const MARGIN_DIVISOR: i64 = 4;
 /// LIMIT: if a row's value is more than this many steps ahead of the sink's sequence, driftless ignores the value. It
 /// probably did not come from the sequence. If it did, the next reading of the sequence finds it.
 const MAX_STEPS: i64 = 1 << 16;
@@ -173,7 +175,12 @@ impl LastValues {
         let before = self.0.insert(name.clone(), last).unwrap_or(last);
         let (least, much) =
             (value.increment.saturating_mul(MIN_STEPS), last.saturating_sub(before).saturating_mul(MARGIN_INTERVALS));
-        let margin = if value.increment < 0 { least.min(much) } else { least.max(much) };
+        let share = |end: i64| end.saturating_sub(last) / MARGIN_DIVISOR;
+        let margin = if value.increment < 0 {
+            much.max(share(value.min)).min(least)
+        } else {
+            much.min(share(value.max)).max(least)
+        };
         let ahead = last.saturating_add(margin).clamp(value.min, value.max.max(value.min));
         Some(Reading { name, ahead, increment: value.increment })
     }
@@ -196,8 +203,10 @@ mod tests {
         assert_eq!(ahead(1, 1, true), Some(33), "at least as many as a server reserves");
         assert_eq!(ahead(105, 1, true), Some(313), "twice as many as were drawn since the last reading");
         assert_eq!(ahead(105, 1, true), Some(137));
-        assert_eq!(ahead(900, 1, true), Some(1000), "never beyond the sequence's end");
-        assert_eq!(ahead(890, -1, true), Some(858), "a sequence can count down");
+        assert_eq!(ahead(600, 1, true), Some(700), "a jump does not use up the sequence");
+        assert_eq!(ahead(990, 1, true), Some(1000), "never beyond the sequence's end");
+        assert_eq!(ahead(980, -1, true), Some(948), "a sequence can count down");
+        assert_eq!(ahead(-600, -1, true), Some(-700));
     }
 
     #[test]

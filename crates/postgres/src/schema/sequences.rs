@@ -1,0 +1,73 @@
+//! Sets the destination's sequences from the source's. The stream alone is not enough: it sends a value only once, only
+//! when the source's log grows, and with a margin.
+
+use std::sync::Arc;
+
+use driftless_core::endpoint::Alignment;
+use driftless_core::error::Result;
+use driftless_core::model::{Finding, Level};
+
+use super::{Schema, failed};
+use crate::catalog;
+use crate::conn::Query as _;
+use crate::shape::Shape;
+use crate::writer::session::{Session, get};
+use crate::writer::sql::SEQUENCES;
+
+/// Restricts [`SEQUENCES`] to those that are behind their values.
+const BEHIND: &str = "case when has_sequence_privilege(seqrelid, 'select') \
+    then (v::numeric - pg_sequence_last_value(seqrelid)) * seqincrement > 0 is not false end";
+
+/// Takes the parameters of [`SEQUENCES`]. Returns each obstacle, its remedy, and whether the sequence exists.
+const OBSTACLES: &str = "\
+    with wanted as (select schema, format('%I.%I', schema, name) as name, v, q.*, \
+            has_schema_privilege(n.oid, 'usage') and has_sequence_privilege(seqrelid, 'select') \
+                and has_sequence_privilege(seqrelid, 'update') as may_set \
+        from unnest($1::text[], $2::text[], $3::text[]::bigint[]) as u(schema, name, v) \
+        left join pg_namespace n on nspname = schema left join pg_class c on relnamespace = n.oid and relname = name \
+        left join pg_sequence q on seqrelid = c.oid) \
+    select format('the role may not set sequence %s', name), format('grant usage on schema %I to %I; \
+        grant select, update on sequence %s to %2$I;', schema, current_user, name), true \
+        from wanted where seqrelid is not null and not may_set \
+    union select format('sequence %s cannot hold the source''s value', name), \
+        format('give it the source''s type and bounds, and run: select setval(%L, %s);', name, v), true \
+        from wanted where v not between seqmin and seqmax \
+    union select format('the destination lacks sequence %s', name), concat('create it as at the source', \
+        ', and run: select setval(' || quote_literal(name) || ', ' || v || ');'), false \
+        from wanted where seqrelid is null order by 1";
+
+impl Schema {
+    /// Advances the sequences of a replica. Once it goes live, gives them the source's exact values, because a margin may
+    /// have used up what was left. Returns what is in the way, and `with_missing` also the sequences that it lacks.
+    pub(crate) async fn align_sequences(
+        &self,
+        session: &Session,
+        shapes: &[Arc<Shape>],
+        how: Alignment,
+        with_missing: bool,
+    ) -> Result<Vec<Finding>> {
+        let (source, oids) = (self.source.0.borrow().await?, shapes.iter().map(|shape| shape.oid).collect::<Vec<_>>());
+        let all = catalog::sequences(&source, &oids, &self.patterns).await.inspect(|_| source.give_back())?;
+        let (schemas, names, values): (Vec<_>, Vec<_>, Vec<_>) =
+            all.values.into_iter().map(|one| (one.schema, one.name, one.last.map(|last| last.to_string()))).collect();
+        let ask = async |sql: &str| session.client.rows(sql, &[&schemas, &names, &values]).await.map_err(failed);
+        let mut found = Vec::new();
+        match how {
+            Alignment::Compare | Alignment::DryRun => {}
+            Alignment::Replica => drop(ask(&format!("{SEQUENCES} and v is not null and {BEHIND}")).await?),
+            Alignment::Live => {
+                ask(&format!("{SEQUENCES} and v is not null")).await?;
+                // The comparison has refused those that were unreadable before.
+                found.extend(all.refused.iter().map(|name| {
+                    Finding::error(format!("the role may not read the source's sequence {name}"), "set it by hand")
+                }));
+            }
+        }
+        for row in ask(OBSTACLES).await? {
+            let (what, advice, exists): (String, String, bool) = (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
+            let level = if exists { Level::Error } else { Level::Warning };
+            found.extend((exists || with_missing).then(|| Finding::new(level, what, advice)));
+        }
+        Ok(found)
+    }
+}
