@@ -245,6 +245,7 @@ impl Schema {
             tracing::info!(partitions = stale.join(", "), "dropped partitions that the source no longer has");
             all.sink = tables::relations(sink).await?;
         }
+        all.refuse_moved()?;
         if all.missing().is_empty() {
             return Ok(!stale.is_empty());
         }

@@ -150,6 +150,26 @@ impl Inventory {
         Err(Error::config(what).in_tables([name.text()]))
     }
 
+    /// Fails if the destination has partitions of a table under another one. They may hold the only copy of its rows.
+    pub(super) fn refuse_moved(&self) -> Result<()> {
+        for root in self.shapes.keys().filter(|root| !self.is_foreign(root)) {
+            let own = self.source.iter().filter(|(_, one)| one.root == *root);
+            let statement = |(name, one): (&TableName, &Relation)| {
+                let ((new, _), (old, _)) = one.place.as_ref().zip(self.sink.get(name)?.place.as_ref())?;
+                (new != old).then(|| format!("alter table {old} detach partition {name}"))
+            };
+            let statements = own.filter_map(statement).collect::<Vec<_>>().join("; ");
+            if !statements.is_empty() {
+                let what = format!(
+                    "cannot copy table {root}: the destination has its partitions under another table; if the source is \
+                     right, run `{statements}` there, and driftless copies them again"
+                );
+                return Err(Error::config(what).in_tables([root.text()]));
+            }
+        }
+        Ok(())
+    }
+
     /// The tables that driftless has created, and that the source no longer has.
     pub(super) fn orphans(&self) -> impl Iterator<Item = (&TableName, &Relation)> {
         let own = self.sink.iter().filter(|(name, one)| one.place.is_none() && self.made.contains(&name.text()));
