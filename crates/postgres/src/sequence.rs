@@ -31,6 +31,8 @@ pub(crate) struct SequenceState {
     pub name: TableName,
     /// The value before the one that the sequence returns next; `None` if that is the first of its range.
     pub last: Option<i64>,
+    /// The value that it returns next, if it has returned none since it was created or restarted.
+    pub first: Option<i64>,
     /// The sequence's `INCREMENT`.
     pub increment: i64,
 }
@@ -58,31 +60,31 @@ pub(crate) async fn read_states(client: &Client, names: &[TableName]) -> Result<
         let rows = client.query_typed(SQL, &[(&schemas, Type::TEXT_ARRAY), (&all, Type::TEXT_ARRAY)]).await?;
         let one = |row: tokio_postgres::Row| async move {
             let name = TableName { schema: row.try_get(0)?, name: row.try_get(1)? };
-            let last = match row.try_get(2)? {
-                None => before_next(client, &name).await?,
-                last => last,
+            let (last, first) = match row.try_get(2)? {
+                None => read_uncalled(client, &name).await?,
+                last => (last, None),
             };
-            Ok(SequenceState { name, last, increment: row.try_get(3)? })
+            Ok(SequenceState { name, last, first, increment: row.try_get(3)? })
         };
         try_join_all(rows.into_iter().map(one)).await
     };
     read.await.map_err(|error| translate(&error, "read the values of sequences"))
 }
 
-/// Reads [`SequenceState::last`] from the sequence itself. After `RESTART` or `setval(…, false)`,
-/// `pg_sequence_last_value` is as null as for a new sequence.
-async fn before_next(client: &Client, name: &TableName) -> Result<Option<i64>, tokio_postgres::Error> {
+/// Reads [`SequenceState::last`] and [`SequenceState::first`] from the sequence itself. After `RESTART` or
+/// `setval(…, false)`, `pg_sequence_last_value` is as null as for a new sequence.
+async fn read_uncalled(client: &Client, name: &TableName) -> Result<(Option<i64>, Option<i64>), tokio_postgres::Error> {
     let sql = format!(
-        "select v::int8 from {name} s join pg_catalog.pg_sequence on seqrelid = s.tableoid, \
-            lateral (select last_value::numeric - case when is_called then 0 else seqincrement end) l(v) \
-         where v between seqmin and seqmax"
+        "select case when v between seqmin and seqmax then v::int8 end, case when not is_called then last_value end \
+         from {name} s join pg_catalog.pg_sequence on seqrelid = s.tableoid, \
+            lateral (select last_value::numeric - case when is_called then 0 else seqincrement end) l(v)"
     );
-    match client.values(&sql, &[]).await {
+    match client.first_row(&sql, &[]).await {
         // It was just dropped, or it is unlogged and the server is a standby.
         Err(error) if matches!(error.code(), Some(&SqlState::UNDEFINED_TABLE | &SqlState::FEATURE_NOT_SUPPORTED)) => {
-            Ok(None)
+            Ok((None, None))
         }
-        found => Ok(found?.pop()),
+        found => found?.map_or(Ok((None, None)), |row| Ok((row.try_get(0)?, row.try_get(1)?))),
     }
 }
 

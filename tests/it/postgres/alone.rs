@@ -356,15 +356,33 @@ fn a_pattern_without_a_table_stops_no_other() {
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     source.run("drop table t");
-    until_stopped(site, "matches no table");
+    site.until("the pattern is named", PATIENCE, |status| status["reason"].to_string().contains("matches no table"));
     others_continue(route);
     program.kill();
     let program = site.start("run", &[]);
     others_continue(route);
     program.kill();
+    site.done("promote", &["--source-lost", "--dry-run"]);
     select("public.beside, b.*");
     let _program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     site.done("promote", &[]);
     assert_eq!(sink.run("select count(*), nextval('b.s') from t"), "50|8");
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn partitions_that_move_to_a_new_table_come_with_a_statement() {
+    let setup = "create table old (id int primary key) partition by list (id);
+        create table p partition of old for values in (1, 2); insert into old values (1)";
+    let migration = "alter table old rename to new; alter index old_pkey rename to new_pkey";
+    after("alone_moved", setup, migration, |route @ (source, sink, site)| {
+        let remedy = r#"alter table public.old detach partition "public"."p""#;
+        until_stopped(site, remedy);
+        others_continue(route);
+        assert_eq!(sink.run("select id from old"), "1");
+        sink.run(remedy);
+        source.run("insert into new values (2)");
+        until_alike(route, "select id from new order by 1");
+    });
 }

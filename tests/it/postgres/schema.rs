@@ -85,12 +85,14 @@ fn the_application_can_write_at_once_after_a_cutover() {
 #[ignore = "make test-long"]
 fn a_sequence_that_was_set_and_not_used_since_repeats_no_value() {
     const SCHEMA: &str = "create table t (id serial primary key);
-        create sequence down increment -5; create sequence used maxvalue 1010; create sequence unused";
+        create sequence down increment -5; create sequence used maxvalue 1010; create sequence unused;
+        create sequence reset start 5 increment 10";
     for schema in ["auto", "manual"] {
         let (source, sink, site) = route(&format!("restarted_{schema}"));
         source.run(SCHEMA);
         source.run(
-            "insert into t select generate_series(1, 500); select setval('t_id_seq', 501, false), nextval('used')",
+            "insert into t select generate_series(1, 500); select setval('t_id_seq', 501, false),
+             nextval('used'), nextval('reset')",
         );
         if schema == "manual" {
             sink.run(SCHEMA);
@@ -98,10 +100,10 @@ fn a_sequence_that_was_set_and_not_used_since_repeats_no_value() {
         }
         let _program = site.start("run", &[]);
         site.until_caught_up(PATIENCE);
-        source.run("alter sequence used restart 1000; alter sequence down restart -1000");
+        source.run("alter sequence used restart 1000; alter sequence down restart -1000; alter sequence reset restart");
         site.done("promote", &[]);
-        let next = "select nextval('t_id_seq'), nextval('used'), nextval('down'), nextval('unused')";
-        assert_eq!(sink.run(next), "501|1000|-1000|1", "{schema}");
+        let next = "select nextval('t_id_seq'), nextval('used'), nextval('down'), nextval('unused'), nextval('reset')";
+        assert_eq!(sink.run(next), "501|1000|-1000|1|5", "{schema}");
     }
 }
 

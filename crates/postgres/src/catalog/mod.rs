@@ -85,6 +85,8 @@ pub struct Refusal {
     pub table: String,
     /// The reason, with the statement that fixes it, if there is one.
     pub why: String,
+    /// False if `table` is a pattern that matches nothing.
+    pub exists: bool,
 }
 
 /// The tables that were found: those that can be replicated, and those that cannot.
@@ -233,6 +235,8 @@ pub struct SequenceValue {
     pub max: i64,
     /// The value before the one that the sequence returns next; `None` if that is the first of its range.
     pub last: Option<i64>,
+    /// The value that it returns next, if it has returned none since it was created or restarted.
+    pub first: Option<i64>,
 }
 
 /// The sequences that were found: those that this role may read, and the others.
@@ -270,6 +274,7 @@ pub async fn sequences(client: &Client, tables: &[u32], patterns: &[Pattern]) ->
             min: sequence.min,
             max: sequence.max,
             last: now.last,
+            first: now.first,
         });
     }
     Ok(found)

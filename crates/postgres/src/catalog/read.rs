@@ -196,7 +196,7 @@ pub(super) async fn matching(client: &Client, patterns: &[Pattern]) -> Result<(V
         };
         match why {
             "" => oids.push(get(row, 0)?),
-            why if exact => refused.push(Refusal { table: name::text(schema, name), why: why.into() }),
+            why if exact => refused.push(Refusal { table: name::text(schema, name), why: why.into(), exists: true }),
             _ => {}
         }
     }
@@ -211,7 +211,7 @@ pub(super) async fn matching(client: &Client, patterns: &[Pattern]) -> Result<(V
         for row in query(client, OTHER_NAMES, &[]).await? {
             is_meant |= pattern.matches(get(&row, 0)?, get(&row, 1)?);
         }
-        refused.extend((!is_meant).then(|| Refusal { table, why: format!("it {NO_MATCH}") }));
+        refused.extend((!is_meant).then(|| Refusal { table, why: format!("it {NO_MATCH}"), exists: false }));
     }
     add_children(&rows, patterns, &mut oids)?;
     add_children(&rows, &[], &mut excluded)?;
@@ -227,7 +227,7 @@ pub(super) async fn matching(client: &Client, patterns: &[Pattern]) -> Result<(V
         // a `*` would silently skip its rows.
         let lacks_root = partition && !covered && !excluded.contains(&oid) && covers(patterns, schema, name);
         if lacks_root && !refused.iter().any(|known| known.table == table) {
-            refused.push(Refusal { table, why: PARTITION.into() });
+            refused.push(Refusal { table, why: PARTITION.into(), exists: true });
         }
     }
     Ok((tables, refused))
@@ -432,7 +432,7 @@ impl Parts {
         let key = match key::choose(&shape, &candidates, &partition_fixes, need == Need::Tail) {
             Ok(key) => key,
             Err(_) if need == Need::Columns => return Ok(Ok(shape)),
-            Err(why) => return Ok(Err(Refusal { table: shape.full_name(), why })),
+            Err(why) => return Ok(Err(Refusal { table: shape.full_name(), why, exists: true })),
         };
         shape.key_index = key.name.clone();
         let index_of = |number: &i16| shape.columns.iter().position(|column| column.number == *number);

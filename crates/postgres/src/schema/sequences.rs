@@ -8,17 +8,17 @@ use driftless_core::error::Result;
 use driftless_core::model::{Finding, Level};
 
 use super::{Schema, failed};
-use crate::catalog;
+use crate::catalog::{self, SequenceValue};
 use crate::conn::Query as _;
 use crate::shape::Shape;
 use crate::writer::session::{Session, get};
-use crate::writer::sql::SEQUENCES;
+use crate::writer::sql;
 
-/// Restricts [`SEQUENCES`] to those that are behind their values.
+/// Restricts [`sql::sequences`] to those that are behind their values.
 const BEHIND: &str = "case when has_sequence_privilege(seqrelid, 'select') \
     then (v::numeric - pg_sequence_last_value(seqrelid)) * seqincrement > 0 is not false end";
 
-/// Takes the parameters of [`SEQUENCES`]. Returns each obstacle, its remedy, and whether the sequence exists.
+/// Takes the parameters of [`sql::sequences`]. Returns each obstacle, its remedy, and whether the sequence exists.
 const OBSTACLES: &str = "\
     with wanted as (select schema, format('%I.%I', schema, name) as name, v, q.*, \
             has_schema_privilege(n.oid, 'usage') and has_sequence_privilege(seqrelid, 'select') \
@@ -48,22 +48,25 @@ impl Schema {
     ) -> Result<Vec<Finding>> {
         let (source, oids) = (self.source.0.borrow().await?, shapes.iter().map(|shape| shape.oid).collect::<Vec<_>>());
         let all = catalog::sequences(&source, &oids, &self.patterns).await.inspect(|_| source.give_back())?;
-        let (schemas, names, values): (Vec<_>, Vec<_>, Vec<_>) =
-            all.values.into_iter().map(|one| (one.schema, one.name, one.last.map(|last| last.to_string()))).collect();
-        let ask = async |sql: &str| session.client.rows(sql, &[&schemas, &names, &values]).await.map_err(failed);
+        let (schemas, names): (Vec<_>, Vec<_>) = all.values.iter().map(|one| (&*one.schema, &*one.name)).unzip();
+        let ask = async |sql: &str, value: fn(&SequenceValue) -> Option<i64>| {
+            let values: Vec<_> = all.values.iter().map(|one| Some(value(one)?.to_string())).collect();
+            session.client.rows(sql, &[&schemas, &names, &values]).await.map_err(failed)
+        };
         let mut found = Vec::new();
         match how {
             Alignment::Compare | Alignment::DryRun => {}
-            Alignment::Replica => drop(ask(&format!("{SEQUENCES} and v is not null and {BEHIND}")).await?),
+            Alignment::Replica => drop(ask(&format!("{} and {BEHIND}", sql::sequences(true)), |one| one.last).await?),
             Alignment::Live => {
-                ask(&format!("{SEQUENCES} and v is not null")).await?;
+                ask(&sql::sequences(true), |one| one.last).await?;
+                ask(&sql::sequences(false), |one| one.first).await?;
                 // The comparison has refused those that were unreadable before.
                 found.extend(all.refused.iter().map(|name| {
                     Finding::error(format!("the role may not read the source's sequence {name}"), "set it by hand")
                 }));
             }
         }
-        for row in ask(OBSTACLES).await? {
+        for row in ask(OBSTACLES, |one| one.last).await? {
             let (what, advice, exists): (String, String, bool) = (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
             let level = if exists { Level::Error } else { Level::Warning };
             found.extend((exists || with_missing).then(|| Finding::new(level, what, advice)));

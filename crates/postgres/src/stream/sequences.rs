@@ -192,7 +192,15 @@ mod tests {
 
     fn value(last_value: i64, increment: i64, is_called: bool) -> SequenceValue {
         let (schema, name) = ("public".to_owned(), "s".to_owned());
-        SequenceValue { schema, name, increment, min: -1000, max: 1000, last: is_called.then_some(last_value) }
+        SequenceValue {
+            schema,
+            name,
+            increment,
+            min: -1000,
+            max: 1000,
+            last: is_called.then_some(last_value),
+            first: (!is_called).then_some(last_value),
+        }
     }
 
     #[test]

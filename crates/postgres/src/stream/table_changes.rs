@@ -355,7 +355,7 @@ mod tests {
 
     #[test]
     fn new_table_is_added_although_others_need_an_operator() {
-        let refusal = [Refusal { table: "public.c".into(), why: "it has no key".into() }];
+        let refusal = [Refusal { table: "public.c".into(), why: "it has no key".into(), exists: true }];
         let known = tables(&["a"]);
         let added = |names: &[&str]| Differences { added: listed(names), ..Differences::default() };
         let incomplete = |names: &[&str]| Differences { incomplete: listed(names), ..Differences::default() };

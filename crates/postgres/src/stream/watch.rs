@@ -412,7 +412,9 @@ impl SlotWatchState {
         let mut diff = table_changes::diff(client, (&publication, manage), found, &mut known).await?;
         diff.leave_out(&self.stale.lock());
         drop(known);
-        self.unfollowed.lock().clone_from(&diff.blocked);
+        // A dropped table has no changes that the replica could lack.
+        let exists = |name: &&String| found.refused.iter().all(|one| one.exists || one.table != **name);
+        *self.unfollowed.lock() = diff.blocked.iter().filter(exists).cloned().collect();
         let has_gap = !(diff.incomplete.is_empty() && diff.renamed.is_empty());
         let can_wait = !has_gap && !diff.added.is_empty();
         if !can_wait {

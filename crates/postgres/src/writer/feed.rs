@@ -129,7 +129,7 @@ impl Sender<'_> {
             }
         }
         let parameters = [schemas, names, values].map(|array| array.finish(TEXT_OID, Form::Text));
-        self.execute(sql::SEQUENCES, parameters.into(), Step::Data).await
+        self.execute(&sql::sequences(true), parameters.into(), Step::Data).await
     }
 
     /// Returns the number of rows as the last parameter of a patch statement; `None` for other statements.

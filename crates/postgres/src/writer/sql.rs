@@ -197,12 +197,15 @@ pub(crate) const ADVANCE: &str = "\
 pub(crate) const OWNED: &str = "select 1 / (select count(*) from driftless.lane where pipeline = $1::text and lane = $2::int and epoch = $3::bigint)";
 
 /// Sets sequences to values, within their bounds. Skips a sequence that the destination lacks or the role may not set;
-/// `verify` finds these. Parameters: schemas, names and values.
-pub(crate) const SEQUENCES: &str = "\
-    select setval(c.oid::regclass, greatest(least(v, q.seqmax), q.seqmin)) \
-    from unnest($1::text[], $2::text[], $3::text[]::bigint[]) as u(schema, name, v) \
-    join pg_namespace n on n.nspname = u.schema join pg_class c on c.relnamespace = n.oid and c.relname = u.name \
-    join pg_sequence q on q.seqrelid = c.oid where has_sequence_privilege(seqrelid, 'update')";
+/// `verify` finds these. Parameters: schemas, names and values. Unless `is_called`, a sequence returns its value next.
+pub(crate) fn sequences(is_called: bool) -> String {
+    format!(
+        "select setval(c.oid::regclass, greatest(least(v, q.seqmax), q.seqmin), {is_called}) \
+         from unnest($1::text[], $2::text[], $3::text[]::bigint[]) as u(schema, name, v) \
+         join pg_namespace n on n.nspname = u.schema join pg_class c on c.relnamespace = n.oid and c.relname = u.name \
+         join pg_sequence q on q.seqrelid = c.oid where v is not null and has_sequence_privilege(seqrelid, 'update')"
+    )
+}
 
 #[cfg(test)]
 mod tests {
