@@ -78,6 +78,8 @@ fn postgresql(seconds: u64, &Layout { name, keys: [src, dst], create, insert, ne
             on_runtime(async {
                 let (client, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
                 tokio::spawn(connection);
+                // The plan for an empty table would scan it at each look.
+                client.batch_execute("set enable_seqscan = off").await.unwrap();
                 let newest = client.prepare(newest).await.unwrap();
                 let mut seen = Vec::new();
                 while !stop.load(Ordering::Relaxed) {

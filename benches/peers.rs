@@ -316,6 +316,8 @@ fn arrived(server: &Pg, database: &str, last: &str) {
     runtime.block_on(async {
         let (client, connection) = tokio_postgres::connect(&server.url(database), tokio_postgres::NoTls).await.unwrap();
         let connection = tokio::spawn(connection);
+        // A table that was analysed while it was empty gets a plan that scans it, and that plan stays as it grows.
+        client.batch_execute("set enable_seqscan = off").await.unwrap();
         let look = client.prepare(last).await.unwrap();
         let deadline = Instant::now() + PATIENCE;
         while client.query(&look, &[]).await.unwrap().is_empty() {
