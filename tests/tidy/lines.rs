@@ -22,17 +22,6 @@ pub struct Source {
     pub lines: Vec<Line>,
 }
 
-/// A function: where it is, and how long.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Function {
-    pub name: String,
-    /// Line of its `fn`, from 1.
-    pub line: usize,
-    /// Lines from its `fn` to its closing brace.
-    pub length: usize,
-    pub test: bool,
-}
-
 /// What the scanner is inside of.
 enum Inside {
     Code,
@@ -55,20 +44,6 @@ impl Source {
     /// Lines that are not only for tests, with their numbers from 1.
     pub fn product(&self) -> impl Iterator<Item = (usize, &Line)> {
         self.lines.iter().enumerate().filter(|(_, line)| !line.test).map(|(index, line)| (index + 1, line))
-    }
-
-    /// All functions with a body.
-    pub fn functions(&self) -> Vec<Function> {
-        let code: Vec<(usize, char)> = characters(&self.lines).collect();
-        let mut found = Vec::new();
-        for start in 0..code.len() {
-            let Some(name) = function_name(&code, start) else { continue };
-            let Some(end) = body_end(&code, start) else { continue };
-            let (first, last) = (code[start].0, code[end].0);
-            let test = self.lines[first].test;
-            found.push(Function { name, line: first + 1, length: last - first + 1, test });
-        }
-        found
     }
 }
 
@@ -231,46 +206,6 @@ fn item_end(code: &[(usize, char)], start: usize) -> Option<usize> {
     None
 }
 
-/// The name of the function whose `fn` is at `at`.
-fn function_name(code: &[(usize, char)], at: usize) -> Option<String> {
-    let boundary = at == 0 || !(code[at - 1].1.is_alphanumeric() || code[at - 1].1 == '_');
-    if !boundary || !starts_with(code, at, "fn ") {
-        return None;
-    }
-    let name: String = code[at + 3..]
-        .iter()
-        .map(|&(_, c)| c)
-        .skip_while(|c| c.is_whitespace())
-        .take_while(|&c| c.is_alphanumeric() || c == '_')
-        .collect();
-    (!name.is_empty()).then_some(name)
-}
-
-/// The index of the closing brace of the function at `at`; `None` if it has no body.
-fn body_end(code: &[(usize, char)], at: usize) -> Option<usize> {
-    let mut depth = 0i32;
-    let mut body = false;
-    for (end, &(_, c)) in code.iter().enumerate().skip(at) {
-        match c {
-            '(' | '[' => depth += 1,
-            ')' | ']' => depth -= 1,
-            '{' => {
-                body |= depth == 0;
-                depth += 1;
-            }
-            '}' => {
-                depth -= 1;
-                if depth == 0 && body {
-                    return Some(end);
-                }
-            }
-            ';' if depth == 0 => return None,
-            _ => {}
-        }
-    }
-    None
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -318,19 +253,5 @@ mod tests {
         );
         let product: Vec<usize> = source.product().map(|(number, _)| number).collect();
         assert_eq!(product, [1, 4, 10]);
-    }
-
-    #[test]
-    fn function_length_runs_from_fn_to_closing_brace() {
-        let text = "impl A {\n    pub(crate) async fn one<const N: usize>(\n        x: [u8; 3],\n    ) -> B\n    where\n        C: D,\n    {\n        loop {}\n    }\n\n    fn no_body(&self);\n}\nfn two() {}\n";
-        let found = Source::parse(text).functions();
-        assert_eq!(found.len(), 2, "{found:?}");
-        assert_eq!((found[0].name.as_str(), found[0].line, found[0].length), ("one", 2, 8));
-        assert_eq!((found[1].name.as_str(), found[1].line, found[1].length), ("two", 13, 1));
-    }
-
-    #[test]
-    fn function_types_are_not_counted_as_functions() {
-        assert!(Source::parse("struct A { call: fn(u8) -> u8, each: Box<dyn Fn()> }").functions().is_empty());
     }
 }

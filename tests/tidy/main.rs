@@ -1,7 +1,7 @@
 //! Checks style, so that reviewers do not have to.
 //!
 //! These tests check what the compiler and clippy cannot see: clocks and I/O in pure files,
-//! lengths, words, and documents that no longer match the code. Each test prints all its findings, one per line, as
+//! words, and documents that no longer match the code. Each test prints all its findings, one per line, as
 //! `file:line: what is wrong`.
 #![allow(clippy::unwrap_used, missing_docs)] // A failing test panics.
 

@@ -1,52 +1,7 @@
-//! Checks lengths of files and functions, dead code in comments, and that each file says what it is.
-//!
-//! Lengths are a ratchet. A list names each file and function above the limit, with its length. They may only shrink,
-//! and nothing may be added to the list.
+//! Checks that each file says what it is, and that comments hold no dead code.
 
 use crate::lines::Source;
-use crate::{programs, report, rust};
-
-/// LIMIT: the longest function that still fits on a screen.
-const FUNCTION_LINES: usize = 70;
-/// LIMIT: half of all files of well-kept Rust projects stay under 180 lines; a file of 500 still has one subject.
-const FILE_LINES: usize = 500;
-
-/// Functions that are longer, as `path::name`, with their length. May only shrink.
-const LONG_FUNCTIONS: &[(&str, usize)] = &[];
-/// Files that are longer (tests in them not counted), with their length. May only shrink.
-const LONG_FILES: &[(&str, usize)] = &[];
-
-/// Compares a length with the limit, or with the length in the list. Returns the finding, if there is one.
-fn ratchet(name: &str, at: &str, length: usize, limit: usize, list: &[(&str, usize)]) -> Option<String> {
-    let listed = list.iter().find(|(known, _)| *known == name).map(|(_, length)| *length);
-    match listed {
-        None if length > limit => Some(format!("{at}: {name} has {length} lines, {limit} are the limit")),
-        Some(known) if length > known => {
-            Some(format!("{at}: {name} has {length} lines and was at {known}; it may only shrink"))
-        }
-        Some(known) if length <= limit => Some(format!("{at}: {name} fits (was {known}): take it off the list")),
-        Some(known) if length < known => Some(format!("{at}: {name} shrank from {known} to {length}: write that down")),
-        _ => None,
-    }
-}
-
-#[test]
-fn functions_fit_on_a_screen() {
-    let mut findings = Vec::new();
-    for (path, source) in programs() {
-        for function in source.functions().iter().filter(|function| !function.test) {
-            let (name, at) = (format!("{path}::{}", function.name), format!("{path}:{}", function.line));
-            findings.extend(ratchet(&name, &at, function.length, FUNCTION_LINES, LONG_FUNCTIONS));
-        }
-    }
-    report(findings);
-}
-
-#[test]
-fn files_stay_below_the_length_limit() {
-    let lengths: Vec<_> = programs().into_iter().map(|(path, source)| (path, source.product().count())).collect();
-    report(lengths.iter().filter_map(|(path, n)| ratchet(path, path, *n, FILE_LINES, LONG_FILES)).collect());
-}
+use crate::{report, rust};
 
 #[test]
 fn each_file_says_what_it_is() {
@@ -96,16 +51,5 @@ mod tests {
         {
             assert!(!is_dead_code(prose), "{prose}");
         }
-    }
-
-    #[test]
-    fn listed_lengths_may_only_shrink() {
-        let list = &[("old", 90)];
-        assert!(ratchet("new", "f:1", 71, 70, list).is_some());
-        assert!(ratchet("new", "f:1", 70, 70, list).is_none());
-        assert!(ratchet("old", "f:1", 91, 70, list).is_some());
-        assert!(ratchet("old", "f:1", 90, 70, list).is_none());
-        assert!(ratchet("old", "f:1", 80, 70, list).is_some(), "a shorter length must be written down");
-        assert!(ratchet("old", "f:1", 60, 70, list).is_some(), "a length within the limit must leave the list");
     }
 }

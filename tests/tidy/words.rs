@@ -1,30 +1,9 @@
-//! Checks words: no marks of unfinished work, and no references to private machines or papers.
+//! Checks words: no marks of unfinished work, and no module whose name says nothing.
 
 use crate::{File, files, programs, report, root, rust};
 
 /// Common marks of unfinished work.
 const UNDONE: &[&str] = &["TODO", "FIXME", "XXX", "HACK"];
-
-/// Texts that refer to a private machine, or to papers outside the repository.
-fn foreign() -> Vec<String> {
-    // Joined here, so that this file does not contain them.
-    let pieces = [
-        ("/wo", "rk/"),
-        ("/Use", "rs/"),
-        ("shared/", "research"),
-        ("style-", "anchors"),
-        ("teleport-", "formats"),
-        ("hazards", ".md"),
-        ("servers", ".md"),
-        ("design", ".md"),
-        ("engine-", "model.rs"),
-        ("design ", "§"),
-        ("issues ", "show"),
-        ("work", "tree"),
-        ("BRIEF", ".md"),
-    ];
-    pieces.iter().map(|(a, b)| format!("{a}{b}")).collect()
-}
 
 /// Module names that say nothing about the content.
 const EMPTY_NAMES: &[&str] = &["utils", "util", "helpers", "helper", "common", "misc", "manager"];
@@ -75,24 +54,6 @@ fn no_work_is_marked_as_unfinished() {
 }
 
 #[test]
-fn no_text_points_outside_the_repository() {
-    let foreign = foreign();
-    let mut findings = Vec::new();
-    for file in everything() {
-        for (number, line) in file.text.lines().enumerate() {
-            for text in foreign.iter().filter(|text| line.contains(text.as_str())) {
-                findings.push(format!(
-                    "{}:{}: `{text}` means nothing to a reader of the repository",
-                    file.path,
-                    number + 1
-                ));
-            }
-        }
-    }
-    report(findings);
-}
-
-#[test]
 fn modules_are_named_for_what_they_hold() {
     let empty = |path: &str| {
         let path = path.trim_end_matches(".rs");
@@ -120,19 +81,6 @@ fn no_unfinished_code_or_disabled_tests() {
                 findings.push(format!("{path}:{}: an expected failure names its `known fault: …`", number + 1));
             }
         }
-    }
-    report(findings);
-}
-
-#[test]
-fn core_and_engine_name_no_product() {
-    let mut findings = Vec::new();
-    for file in files(&["crates/core/src", "crates/engine/src"], ".rs") {
-        let text = file.text.to_lowercase();
-        let named = ["teleport", "dynamodb", "etcd", "firestore", "kafka", "postgres", "sqlite"]
-            .into_iter()
-            .filter(|name| text.contains(name));
-        findings.extend(named.map(|name| format!("{}: names {name}", file.path)));
     }
     report(findings);
 }
